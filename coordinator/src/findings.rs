@@ -68,7 +68,9 @@ impl Replay {
     fn fails_early(&self) -> bool {
         use DivergenceKind::{WrongIcount, WrongKind, WrongRole};
         self.divergences.first().is_some_and(|(_, first)| {
-            matches!(first.kind, WrongKind | WrongIcount | WrongRole) && first.position.event < EARLY_EVENTS
+            matches!(first.kind, WrongKind | WrongIcount | WrongRole)
+                && first.position.event < EARLY_EVENTS
+                && !first.is_crash()
         })
     }
 }

@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 const SUBSTITUTE_MARK: &str = "; replayed on the substitute ";
+/// The start of [`Side::what`] if the emulator has crashed.
+pub const CRASH: &str = "a crash: ";
 /// The start of the list of what a replay did not compare. Commas separate its items, and a semicolon ends it.
 pub(crate) const NOT_COMPARED: &str = "not compared: ";
 /// The remark on a replay whose emulator could not be made to pass each checkpoint on its recorded thread.
@@ -154,18 +156,22 @@ pub struct Divergence {
     pub hart: Option<u32>,
 }
 
+impl Divergence {
+    /// Returns whether the emulator has crashed.
+    pub fn is_crash(&self) -> bool {
+        self.found.what.starts_with(CRASH)
+    }
+}
+
 impl fmt::Display for Divergence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // QEMU does not report the program counter for most kinds of divergence.
+        let pc =
+            if self.pc == 0 { String::new() } else { format!("; pc {:#x}{}", self.pc, on_hart(self.hart)) };
         write!(
             f,
-            "{} at {}: expected {}; found {}; pc {:#x}{}; last good at {}",
-            self.kind,
-            self.position,
-            self.expected,
-            self.found,
-            self.pc,
-            on_hart(self.hart),
-            self.last_good
+            "{} at {}: expected {}; found {}{pc}; last good at {}",
+            self.kind, self.position, self.expected, self.found, self.last_good
         )
     }
 }

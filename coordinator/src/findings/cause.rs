@@ -49,8 +49,10 @@ pub(super) fn incompatible(build: &str, against: &str) -> Cause {
 /// the machine state in which the replay ended.
 pub(super) fn evidence(divergence: &Divergence, digest: Option<&Hash>, against: &str) -> Evidence {
     let Divergence { kind, position, found, pc, .. } = divergence;
-    // If QEMU stalled or exited, the description holds its messages, which vary from run to run.
-    let is_stable = found.role.is_some() || matches!(kind, DivergenceKind::State | DivergenceKind::Output);
+    // If QEMU stalled or exited, the description holds its messages, which vary from run to run. Only they tell two crashes apart.
+    let is_stable = found.role.is_some()
+        || divergence.is_crash()
+        || matches!(kind, DivergenceKind::State | DivergenceKind::Output);
     let found = if is_stable { format!("{} {}", found.icount, found.what) } else { String::new() };
     // Many faults make the guest miss the same event, and only the state tells them apart. A state check describes the
     // state itself, and the state at a stall depends on the host.

@@ -21,6 +21,7 @@ pub mod process;
 pub mod record;
 pub(crate) mod registers;
 pub mod replay;
+mod saved_fields;
 pub mod self_test;
 pub mod shared_folder;
 pub mod snapshot;

@@ -7,6 +7,8 @@ use crate::blocks::BlockCache;
 use crate::bounds::with_start_snapshot;
 use crate::error::BrokenSnapshot;
 use crate::qemu::install::builds::{QemuBuild, recorded_dialect};
+use crate::qemu::install::discovery;
+use crate::qemu::install::uploaded::imported;
 use crate::qemu::plugin::Plugin;
 use crate::qemu::process::device_log::logs_devices;
 use crate::qemu::process::host_access::check_semihosting;
@@ -14,6 +16,7 @@ use crate::qemu::process::ring::TapMode;
 use crate::qemu::process::sandbox::SandboxPolicy;
 use crate::qemu::process::scratch::{Contents, Scratch};
 use crate::qemu::process::{Launch, Process};
+use crate::qemu::saved_fields::take_unshared_fields;
 use crate::qemu::shared_folder::join_next;
 use crate::qemu::snapshot::difference::{Difference, difference, filled_vlan_filters};
 use crate::qemu::snapshot::{Captured, Root, VM_STATE, read_root};
@@ -321,12 +324,25 @@ impl QemuSpan {
     }
 
     /// Describes how `captured` differs from the snapshot at the end of the span. Returns no lines if the guest
-    /// cannot tell the two states apart.
-    pub(crate) fn differs_from_end(&self, captured: &Captured, build: &QemuBuild) -> Result<Vec<String>> {
+    /// cannot tell the two states apart. Adds the fields that only one of the two builds has to `unshared`.
+    pub(crate) fn differs_from_end(
+        &self,
+        captured: &Captured,
+        build: &QemuBuild,
+        unshared: &mut BTreeSet<String>,
+    ) -> Result<Vec<String>> {
         let mut source =
             Overlay { blocks: captured.blocks.iter().cloned().collect(), below: self.blocks.clone() };
         let end = read_root(self.end.context("the snapshot at the end is not known")?, &mut source)?;
         let mut found = difference(&end, &captured.root, &mut source)?;
+        let name = &self.manifest.build;
+        if !build.has_name(name) {
+            unshared.extend(take_unshared_fields(
+                &mut found,
+                || discovery::named(name).or_else(|| imported::find(name)),
+                build,
+            ));
+        }
         // The guest cannot read that filter. It affects only tagged packets, and a driver resets it when it starts. Another
         // build may fill it because of a regression, which a replay from power-on then confirms.
         let is_tagged = |event: &Event| matches!(&event.body, Body::Qemu(QemuEvent::Net { data, .. }) if data.get(12..14) == Some(&VLAN_TAG));

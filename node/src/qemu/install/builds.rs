@@ -144,6 +144,17 @@ impl QemuBuild {
         self.program != self.binary
     }
 
+    /// Returns the path on this host of the real executable. That of an uploaded build lies beside its launch script.
+    pub(crate) fn executable(&self) -> PathBuf {
+        match self.is_uploaded {
+            true => self
+                .program
+                .with_file_name("files")
+                .join(self.binary.strip_prefix("/").unwrap_or(&self.binary)),
+            false => self.binary.clone(),
+        }
+    }
+
     pub(super) fn name_with(&self, arch: &str, hash: Hash) -> String {
         format!("{PREFIX}{arch}-{}-{}", self.version, &hash.to_string()[..12])
     }

@@ -15,7 +15,7 @@ use crate::qemu::snapshot::{Tracker, capture};
 use crate::qemu::span::ending::{Cause, Produced};
 use crate::qemu::span::{DIFFERENCES_SHOWN, QemuSpan, RunningReplay};
 use anyhow::{Context, Result, anyhow};
-use heddle_proto::verdict::{Proof, Side};
+use heddle_proto::verdict::{CRASH, Proof, Side};
 use heddle_proto::{Divergence, DivergenceKind, Hash, Outcome, Position, Verdict};
 use heddle_qemu::capabilities::Quirk;
 use heddle_qemu::vmstate::COVERAGE;
@@ -24,6 +24,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
+const CRASH_SIGNALS: [i32; 6] =
+    [libc::SIGILL, libc::SIGTRAP, libc::SIGABRT, libc::SIGBUS, libc::SIGFPE, libc::SIGSEGV];
 /// The name of the snapshot that is saved to verify the final state.
 const VM_STATE_CHECK: &str = "heddle-check";
 
@@ -42,6 +44,8 @@ struct Judge<'a, 'e> {
     exit_code: Option<u16>,
     /// What has not been compared so far.
     gaps: BTreeSet<Gap>,
+    /// The fields of the saved state that only this build or only the recording's has.
+    unshared_fields: BTreeSet<String>,
 }
 
 /// Returns the verdict of a replay that has ended as `end` says, and what its guest produced.
@@ -61,7 +65,17 @@ pub(super) fn judge(
     );
     gaps.extend((!build.is_tapped).then_some(Gap::Output));
     gaps.extend((!build.is_tapped || !tracer.has_observed_roles).then_some(Gap::Roles));
-    let mut judge = Judge { span, build, started, tracer, watch, digest: None, exit_code: None, gaps };
+    let mut judge = Judge {
+        span,
+        build,
+        started,
+        tracer,
+        watch,
+        digest: None,
+        exit_code: None,
+        gaps,
+        unshared_fields: BTreeSet::new(),
+    };
     let is_running = matches!(end, End::Diverged(_));
     let at_end = judge.compare_end(end);
     judge.started.process.ring.ensure_not_bypassed()?;
@@ -190,7 +204,7 @@ impl Judge<'_, '_> {
         let differs = match digest == captured.digest() {
             true => vec![],
             false => span
-                .differs_from_end(&captured, self.build)
+                .differs_from_end(&captured, self.build, &mut self.unshared_fields)
                 .unwrap_or_else(|error| vec![format!("{error:#}")]),
         };
         Ok(self.compare_digests(digest, captured.digest(), &differs))
@@ -215,6 +229,8 @@ impl Judge<'_, '_> {
             return Ok(self.compare_exit_code(exit_code(status)).or_else(|| self.compare_final_state()));
         } else if has_run && is_from_guest {
             (DivergenceKind::LogLeftOver, format!("an earlier exit with code {}", exit_code(status)))
+        } else if self.is_crash_of_candidate(exit_code(status)) {
+            (DivergenceKind::WrongKind, format!("{CRASH}{}", output.trim()))
         } else {
             return Err(self.span.blame_snapshot(anyhow!("QEMU exited during the replay: {output}")));
         };
@@ -223,6 +239,16 @@ impl Judge<'_, '_> {
             return Ok(self.at_end(kind, "the end of the log".into(), what));
         }
         Ok(Some(self.tracer.divergence(kind, Side { what, role: None, icount }, 0)))
+    }
+
+    /// Returns whether a QEMU other than the recording's has crashed. If a snapshot may be at fault instead, the replay is
+    /// first repeated from power-on.
+    fn is_crash_of_candidate(&self, code: u16) -> bool {
+        let manifest = &self.span.manifest;
+        CRASH_SIGNALS.contains(&(i32::from(code) - 128))
+            && !self.build.has_name(&manifest.build)
+            && self.span.plugin.is_none()
+            && (self.span.start.is_none() || manifest.is_tail)
     }
 
     fn compare_exit_code(&mut self, found: u16) -> Difference {
@@ -293,7 +319,7 @@ impl Judge<'_, '_> {
     }
 
     fn into_verdict(self, divergence: Difference) -> Result<(Verdict, Produced)> {
-        let Judge { span, started, tracer, digest, exit_code, mut gaps, .. } = self;
+        let Judge { span, started, tracer, digest, exit_code, mut gaps, unshared_fields, .. } = self;
         let reached = divergence
             .as_ref()
             .map_or(span.to, |found| Position { icount: found.found.icount, event: found.position.event });
@@ -323,6 +349,12 @@ impl Judge<'_, '_> {
         }
         if verdict.is_match() {
             gaps.union(&tracer.output.gaps).for_each(|gap| verdict.add_not_compared(gap.name()));
+            if !unshared_fields.is_empty() {
+                let fields = abridge(Vec::from_iter(unshared_fields), DIFFERENCES_SHOWN)
+                    .join(" + ")
+                    .replace([',', ';'], " ");
+                verdict.add_not_compared(&format!("saved fields that only one build has ({fields})"));
+            }
         }
         Ok((
             verdict,

@@ -12,6 +12,9 @@ const SHOWN_BYTES: usize = 8;
 /// The size of a table with one bit for each VLAN.
 const VLAN_FILTER_BYTES: usize = 512;
 
+/// The value of a field that a snapshot lacks.
+pub(crate) const ABSENT: &str = "none";
+
 /// The differences between two snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Difference {
@@ -110,7 +113,7 @@ pub fn difference(a: &Root, b: &Root, source: &mut dyn BlockSource) -> Result<Di
     }
     for (name, bytes, tree) in &a.ram {
         let Some((_, other_bytes, other)) = b.ram.iter().find(|(other, _, _)| other == name) else {
-            found.fields.push((format!("ram#{name}"), format!("{bytes} bytes"), "none".into()));
+            found.fields.push((format!("ram#{name}"), format!("{bytes} bytes"), ABSENT.into()));
             continue;
         };
         if tree == other {
@@ -127,7 +130,7 @@ pub fn difference(a: &Root, b: &Root, source: &mut dyn BlockSource) -> Result<Di
 /// Formats a field's value. For a long field, shows only the bytes starting at the first difference from
 /// `other`.
 fn format_value(value: Option<&Vec<u8>>, other: Option<&Vec<u8>>) -> String {
-    let Some(value) = value else { return "none".into() };
+    let Some(value) = value else { return ABSENT.into() };
     if value.len() <= SHOWN_BYTES {
         let number = hex::encode(value);
         let digits = number.trim_start_matches('0');
