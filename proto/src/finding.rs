@@ -24,6 +24,25 @@ pub struct Cause {
     pub pc: Option<u64>,
 }
 
+impl Cause {
+    /// Returns the instruction without its operands, such as `rcrb` or `lock cmpxchgq`. Findings are shown in groups by this,
+    /// but it is no part of their identity.
+    pub fn operation(&self) -> Option<String> {
+        const PREFIXES: [&str; 8] = ["lock", "rep", "repe", "repz", "repne", "repnz", "bnd", "notrack"];
+        // The disassembly of some targets starts with the encoding.
+        let is_encoding = |word: &&str| word.len() == 8 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let words = Vec::from_iter(self.instruction.as_ref()?.split_whitespace().skip_while(is_encoding));
+        let mnemonic = words.iter().position(|word| !PREFIXES.contains(word))?;
+        Some(words[..=mnemonic].join(" "))
+    }
+
+    /// Returns [`Cause::differs`] without repetitions. The name of a device stands for each of its fields.
+    pub fn distinct_differs(&self) -> Vec<&str> {
+        let mut seen = HashSet::new();
+        self.differs.iter().map(String::as_str).filter(|name| seen.insert(*name)).collect()
+    }
+}
+
 /// The point at which the replay of a recording noticed a divergence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Occurrence {
@@ -222,6 +241,24 @@ mod tests {
         assert!(serde_json::to_value(&computed).unwrap().get("next").is_none());
         assert_eq!(serde_json::to_value(computed.to_view()).unwrap(), released("defect"));
         assert_eq!(Finding { against: None, ..computed }.next_step(), format!("heddle hunt {}", ID.short()));
+    }
+
+    #[test]
+    fn operation_omits_the_operands() {
+        for (instruction, operation) in [
+            ("rcrb $9, %bl", Some("rcrb")),
+            ("lock cmpxchgq %rcx, (%rdi)", Some("lock cmpxchgq")),
+            ("38600000 li r3, 0", Some("li")),
+            ("", None),
+        ] {
+            let cause = Cause {
+                kind: "state".into(),
+                instruction: Some(instruction.into()),
+                differs: vec![],
+                pc: None,
+            };
+            assert_eq!(cause.operation().as_deref(), operation);
+        }
     }
 
     #[test]

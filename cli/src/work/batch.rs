@@ -494,11 +494,7 @@ fn print_summary(id: &str, batch: &v1::BatchRow, totals: Totals, format: Format)
         }
         Format::Name => Ok(()),
         Format::Table | Format::Wide => {
-            let findings: String = findings
-                .iter()
-                .zip(sources)
-                .map(|(finding, source)| findings::text(finding) + &source.text() + "\n")
-                .collect();
+            let findings = findings::grouped_text(findings, sources.iter().map(|source| source.text()));
             if let Some(runs) = runs {
                 let rate = bad as f64 / results.len().max(1) as f64 * 100.0;
                 let not_run = failed - inconclusive;

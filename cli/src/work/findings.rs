@@ -7,6 +7,7 @@ use anyhow::{Context, Result};
 use heddle_proto::finding::{Cause, Classification, Finding};
 use heddle_proto::v1;
 use heddle_proto::wire::notes;
+use std::collections::HashSet;
 
 /// Returns all of the coordinator's notes (metadata entries) whose keys start with `prefix`.
 async fn notes(cluster: &Cluster, prefix: &str) -> Result<Vec<v1::NoteRequest>> {
@@ -29,13 +30,37 @@ fn parse(note: &v1::NoteRequest) -> Result<Vec<Finding>> {
     serde_json::from_slice(&note.value).with_context(|| format!("cannot parse the note {}", note.key))
 }
 
+/// Formats findings for a terminal, each followed by its item of `details`. The findings of one operation form a group.
+pub fn grouped_text(findings: &[Finding], details: impl Iterator<Item = String>) -> String {
+    let mut groups: Vec<(Option<String>, Vec<&Finding>, String)> = vec![];
+    for (finding, details) in findings.iter().zip(details) {
+        let operation = finding.cause.operation();
+        let known = groups.iter().position(|(other, ..)| other.is_some() && *other == operation);
+        let at = known.unwrap_or(groups.len());
+        groups.extend(known.is_none().then(|| (operation, vec![], String::new())));
+        let (_, members, lines) = &mut groups[at];
+        members.push(finding);
+        *lines += &(text(finding) + &details + "\n");
+    }
+    let group_text = |(operation, members, lines): (Option<String>, Vec<&Finding>, String)| {
+        let Some(operation) = operation.filter(|_| members.len() > 1) else { return lines };
+        let occurrences = members.iter().flat_map(|finding| &finding.occurrences);
+        let recordings = counted(HashSet::<_>::from_iter(occurrences.map(|one| one.id)).len(), "recording");
+        let indented = String::from_iter(lines.lines().map(|line| format!("  {line}\n")));
+        format!(" {}: {} in {recordings}\n{indented}", plain(&operation), counted(members.len(), "finding"))
+    };
+    groups.into_iter().map(group_text).collect()
+}
+
 /// Formats a finding for a terminal, in one or two lines.
 pub fn text(finding: &Finding) -> String {
-    let Cause { kind, instruction, differs, pc } = &finding.cause;
+    let Cause { kind, instruction, pc, .. } = &finding.cause;
     let cause = plain(&match (instruction, pc) {
-        (Some(instruction), _) => format!("{instruction}, differs in {}", differs.join(", ")),
-        (None, Some(pc)) => format!("{kind}, pc {pc:#x}"),
-        (None, None) => kind.clone(),
+        (Some(instruction), _) => {
+            format!("{instruction}, differs in {}", finding.cause.distinct_differs().join(", "))
+        }
+        (None, Some(pc @ 1..)) => format!("{kind}, pc {pc:#x}"),
+        (None, _) => kind.clone(),
     });
     let recordings = counted(finding.recordings.len(), "recording");
     let remark = match finding.classification {

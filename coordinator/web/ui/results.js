@@ -100,7 +100,13 @@ export function findingList(findings, shownBatch) {
       h("div", null, h("a.name", { href }, findingTitle(finding)), details),
     );
   };
-  return h("ul.list", null, findings.map(item));
+  const groups = findings.flatMap((finding) => {
+    const members = findings.filter((other) => other.operation !== null && other.operation === finding.operation);
+    if (members.length < 2) return [item(finding)];
+    const title = h("div.title", null, h("code", null, finding.operation), facts(counted(members.length, "finding")));
+    return members[0] === finding ? [h("li", null, title, h("ul.list", null, members.map(item)))] : [];
+  });
+  return h("ul.list", null, groups);
 }
 
 /** @param {Result} result */

@@ -68,6 +68,7 @@
  * @property {"new" | "flaky" | "incompatible" | "known" | "fixed" | "absent"} standing
  * @property {string} kind
  * @property {string | null} instruction
+ * @property {string | null} operation
  * @property {string[]} differs
  * @property {string | null} pc
  * @property {number} recordings
@@ -89,6 +90,8 @@
  * @typedef {{part: string, level: string, summary: string, at_unix_ms: number | null, bytes: number | null,
  *   problems: string[]}} Health
  * @typedef {{kind: string, icount: number, last_good_icount: number, pc: string, expected: Side, actual: Side}} Noticed
+ * @typedef {{is_first: boolean, caveat: string, bytes: string, operands: string[], device: string | null,
+ *   notes: string[]}} Explanation
  * @typedef {{kind: string, icount: number, pc: string, hart: number | null, instruction: string, inputs: string[],
  *   remarks: string[],
  *   differences: {name: string, values: [string, string] | null}[], masked: {from: number, to: number} | null}} Origin
@@ -107,6 +110,7 @@
  * @property {[RecordingLink, number][]} occurrences
  * @property {Noticed | null} noticed
  * @property {Origin | null} origin
+ * @property {Explanation | null} explanation
  * @property {boolean | null} is_reproducible
  * @property {number} icount
  * @property {string | null} pc

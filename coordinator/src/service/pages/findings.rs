@@ -42,6 +42,8 @@ pub struct FindingSummary {
     pub(super) standing: Standing,
     kind: String,
     instruction: Option<String>,
+    /// The instruction without its operands, by which a page groups findings.
+    operation: Option<String>,
     differs: Vec<String>,
     pc: Option<Hex>,
     /// The number of affected recordings. For a fixed finding, it is the number of those that match now.
@@ -63,7 +65,14 @@ impl FindingSummary {
             },
             kind: finding.cause.kind.clone(),
             instruction: finding.cause.instruction.clone(),
-            differs: finding.cause.differs.iter().filter(|name| !is_remark(name)).cloned().collect(),
+            operation: finding.cause.operation(),
+            differs: finding
+                .cause
+                .distinct_differs()
+                .into_iter()
+                .filter(|name| !is_remark(name))
+                .map(String::from)
+                .collect(),
             pc: finding.cause.pc.map(Hex),
             recordings: finding.recordings.len(),
             examples: finding.recordings.iter().take(EXAMPLES).cloned().collect(),
