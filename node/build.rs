@@ -32,9 +32,6 @@ fn main() {
         .args(["-shared", "-nostdlib", "-Wl,-soname,libc.so.6", "-x", "c", "/dev/null", "-o"])
         .arg(&libc));
 
-    let thread_state = out.join("thread_state.o");
-    run(Command::new(&cc).args(["-c", "-O2", "-fPIC", "tap/thread_state.c", "-o"]).arg(&thread_state));
-
     let shared = [
         "-nostartfiles".into(),
         "-Wl,--no-as-needed".into(),
@@ -44,8 +41,11 @@ fn main() {
         // library achieves this, because the loader skips such a library if it is missing.
         "-Wl,--auxiliary=libdl.so.2".into(),
     ];
-    build("tap", &cc, &[&[thread_state.display().to_string()], &shared[..]].concat(), &out);
-    build("plugin", &cc, &shared, &out);
+    for (name, c_file) in [("tap", "thread_state"), ("plugin", "return_address")] {
+        let object = out.join(format!("{c_file}.o"));
+        run(Command::new(&cc).args(["-c", "-O2", "-fPIC", &format!("{name}/{c_file}.c"), "-o"]).arg(&object));
+        build(name, &cc, &[&[object.display().to_string()], &shared[..]].concat(), &out);
+    }
 }
 
 /// Builds `NAME/NAME.rs` as `libheddle_NAME.so`.

@@ -1,5 +1,6 @@
 //! The parts of QEMU's plugin API that every version has, and the lookup of all other symbols.
 
+use alloc::string::String;
 use core::ffi::{CStr, c_char, c_int, c_uint, c_void};
 use core::mem::transmute_copy;
 use core::ptr::null_mut;
@@ -83,6 +84,12 @@ impl Instruction {
                 .then(|| core::slice::from_raw_parts(host.sub(host.addr() % PAGE as usize), PAGE as usize))
         }
     }
+}
+
+/// A register with its gdb number.
+pub struct Named {
+    pub number: u64,
+    pub name: String,
 }
 
 /// The public part of glib's `GArray` and `GByteArray`.

@@ -1,4 +1,4 @@
-//! The QEMU plugin that observes a replay for `heddle query` and `heddle profile`.
+//! The QEMU plugin that observes a replay for `heddle query`, `heddle profile` and `heddle hunt`.
 //!
 //! The plugin communicates with the node through files in QEMU's working directory:
 //!
@@ -8,6 +8,7 @@
 //! observer-hits    the hits                                         written by the plugin
 //! observer-pc      the final pc, as 8 bytes                         written by the node before it ends QEMU
 //! observer-summary the summary, if the job asks for one             written by the plugin
+//! observer-trace   the trace, which is a hunt's only output         written by the plugin, and emptied by the node
 //! observer-counts  the profile, which is empty for a search         written last, and only if all went well
 //! ```
 //!
@@ -40,6 +41,7 @@ mod runtime;
 mod segment;
 mod summarizer;
 mod switches;
+mod tracer;
 
 // The node uses the other halves of these modules.
 #[allow(dead_code)]
@@ -63,6 +65,7 @@ mod observe {
     #[path = "../../../proto/src/query/stack_rules.rs"]
     pub mod stack_rules;
     pub mod summary;
+    pub mod trace;
     pub mod trap_log;
     pub mod words;
 }
@@ -157,13 +160,17 @@ fn start_job(id: u64, info: &Info) -> Result<u64, &'static CStr> {
     span.can_translate &= qemu.internals().is_some();
     span.events = Vec::new();
     switches::start(span.first_cpu)?;
+    let api_version = span.api_version;
+    if let Goal::Trace { reads_values_back } = job.goal {
+        let qemu = if reads_values_back { qemu.without_reported_values() } else { qemu };
+        return tracer::start(qemu, job.window, span).map(|()| api_version);
+    }
     runtime::create_output(c"observer-hits");
     let window = if job.is_profiled { Window::ALL } else { job.window };
     let hits = match probe::start(qemu.clone(), window, &span)? {
         true => Hits::direct(probe::write_hits),
         false => Hits::new(job.window, runtime::write_output),
     };
-    let api_version = span.api_version;
     if let Some(variables) = &job.summarized {
         summarizer::start(Box::leak(Box::new(Summarizer::new(qemu.clone(), variables, &span))));
     }
@@ -215,6 +222,9 @@ fn instrument(block: *mut c_void) {
     }
     if let Some(summarizer) = summarizer::state() {
         summarizer.instrument(block);
+    }
+    if let Some(tracer) = tracer::state() {
+        tracer.instrument(block);
     }
 }
 

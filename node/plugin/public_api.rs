@@ -6,7 +6,7 @@
 pub mod counter;
 
 use crate::api::Array;
-use crate::api::{Handle, symbol};
+use crate::api::{Handle, Named, symbol};
 use crate::observe::hits::number;
 use crate::observe::job::SpanFacts;
 use crate::runtime;
@@ -94,6 +94,14 @@ impl PublicApi {
     /// Returns the gdb number of a register.
     pub fn register_number(&self, name: &CStr) -> Option<u64> {
         self.registers().iter().find(|register| register.name == name).map(|register| register.number)
+    }
+
+    pub fn named_registers(&self) -> Vec<Named> {
+        let named = |register: &Register| Named {
+            number: register.number,
+            name: register.name.to_string_lossy().into(),
+        };
+        self.registers().iter().map(named).collect()
     }
 
     /// Returns the CPU's program counter, which on x86 is an offset in the code segment.

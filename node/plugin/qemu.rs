@@ -101,6 +101,11 @@ impl Qemu {
         }
     }
 
+    /// Makes the values of accesses those that an older QEMU would give.
+    pub fn without_reported_values(self) -> Qemu {
+        Qemu { accessed_value: None, ..self }
+    }
+
     pub fn internals(&self) -> Option<&'static Internals> {
         match self.access {
             Access::Internal(internals) => Some(internals),
@@ -239,7 +244,8 @@ impl Qemu {
         u32::from_le_bytes(value)
     }
 
-    fn read(&self, address: u64, out: &mut [u8]) -> Option<()> {
+    /// Fills `out` from the running CPU's virtual memory.
+    pub fn read(&self, address: u64, out: &mut [u8]) -> Option<()> {
         match self.access {
             Access::Internal(internals) => internals.read(address, out),
             Access::Public(api) => api.read(address, out.len()).map(|bytes| out.copy_from_slice(bytes)),
@@ -302,6 +308,36 @@ impl Qemu {
             let value = (bytes <= 8 && host as u64 % PAGE + bytes as u64 <= PAGE).then(read);
             Identity { location: host as u64, value, is_device: false }
         }
+    }
+
+    /// Returns the bytes of the current access as a little-endian number, and whether a device is there. The latter may be
+    /// false unless `finds_device` is set.
+    #[inline(always)]
+    pub fn accessed_bytes(
+        &mut self,
+        access: u32,
+        address: u64,
+        bytes: usize,
+        finds_device: bool,
+    ) -> (Option<u128>, bool) {
+        let identity =
+            (finds_device || self.accessed_value.is_none()).then(|| self.identify(access, address, bytes));
+        let is_device = identity.as_ref().is_some_and(|identity| identity.is_device);
+        let is_readable =
+            || self.accessed_value.is_some() || !(is_device || self.split_pages.contains(&(address / PAGE)));
+        let part = |known: Option<u64>, offset: u64, bytes: usize| {
+            let value =
+                known.or_else(|| is_readable().then(|| self.value(access, address, offset, bytes))?)?;
+            let aligned = value << (64 - 8 * bytes);
+            Some(u128::from(if qemu_plugin_mem_is_big_endian(access) {
+                aligned.swap_bytes()
+            } else {
+                aligned >> (64 - 8 * bytes)
+            }))
+        };
+        let low = part(identity.and_then(|identity| identity.value), 0, bytes.min(8));
+        let high = if bytes > 8 { part(None, 8, 8) } else { Some(0) };
+        (low.zip(high).map(|(low, high)| high << 64 | low), is_device)
     }
 
     /// Returns the value of `bytes` bytes at `offset` in the current access. Before QEMU 9.2, it must be read from

@@ -5,12 +5,15 @@
 mod qemu_7;
 
 use crate::api::Array;
-use crate::api::{Handle, symbol};
+use crate::api::{Handle, Named, symbol};
 use crate::internals::Internals;
+use crate::observe::instructions::InstructionSet;
 use crate::public_api::PublicApi;
 use crate::runtime;
 use alloc::collections::BTreeMap;
 use alloc::ffi::CString;
+use alloc::string::String;
+use alloc::vec::Vec;
 use core::ffi::{CStr, c_char, c_int};
 use core::mem::transmute;
 use core::slice::from_raw_parts;
@@ -49,11 +52,17 @@ pub struct Registers {
     /// Whether QEMU stores the registers before it calls the plugin in the middle of a block.
     pub are_exact_inside_blocks: bool,
     access: Access,
-    is_qemu_7: bool,
+    pub is_qemu_7: bool,
     reader: Option<Reader>,
     list: Option<unsafe extern "C" fn(Handle) -> *const Array<Description>>,
     buffer: *mut Array<u8>,
     numbers: BTreeMap<(Handle, CString), Option<c_int>>,
+}
+
+/// Returns a name such as `x7`. The plugin cannot use `format!`, which would make it depend on an unwinder.
+pub fn numbered(letters: &str, number: u8) -> String {
+    let digits = [number / 10, number % 10].into_iter().skip(usize::from(number < 10));
+    letters.chars().chain(digits.map(|digit| char::from(b'0' + digit))).collect()
 }
 
 /// Returns the addresses of the functions `get_pc` and `gdb_read_register` in the class of a CPU.
@@ -102,11 +111,27 @@ impl Registers {
 
     /// Returns up to 8 bytes of the running CPU's register with this gdb number, or none if there is no such register.
     pub fn read(&mut self, number: u64) -> &[u8] {
-        let bytes = match self.access {
+        let bytes = self.read_whole(number);
+        &bytes[..bytes.len().min(8)]
+    }
+
+    /// Like [`Registers::read`], but returns all bytes.
+    pub fn read_whole(&mut self, number: u64) -> &[u8] {
+        match self.access {
             Access::Internal(internals) => self.read_of(internals.running_cpu(), number as c_int),
             Access::Public(api) => api.register(number),
-        };
-        &bytes[..bytes.len().min(8)]
+        }
+    }
+
+    /// Lists the registers of the running CPU. Of Arm's system registers, QEMU 7.2 lists only those in `arm_system`.
+    pub fn list(&mut self, set: InstructionSet, is_cortex_m: bool, arm_system: &str) -> Vec<Named> {
+        match self.access {
+            Access::Public(api) => api.named_registers(),
+            Access::Internal(internals) if self.is_qemu_7 => {
+                qemu_7::list(internals.running_cpu(), set, is_cortex_m, self.read_whole(0).len(), arm_system)
+            }
+            Access::Internal(internals) => self.describe(internals.running_cpu()).collect(),
+        }
     }
 
     /// Like [`Registers::read`], for a system register.
@@ -134,14 +159,30 @@ impl Registers {
         }
     }
 
+    fn describe(&self, cpu: Handle) -> impl Iterator<Item = Named> + use<> {
+        // SAFETY: the list has the given length and is never freed, and each name in it is null or NUL-terminated.
+        unsafe {
+            let list = self.list.map(|list| &*list(cpu)).filter(|list| list.length > 0);
+            let all = list.map_or(&[][..], |list| from_raw_parts(list.data, list.length as usize));
+            all.iter().filter(|one| !one.name.is_null()).map(|one| Named {
+                number: one.number as u64,
+                name: CStr::from_ptr(one.name).to_string_lossy().into(),
+            })
+        }
+    }
+
     fn find(&mut self, cpu: Handle, name: &CStr) -> Option<c_int> {
-        // SAFETY: the list has the given length, and each name in it is null or NUL-terminated.
-        let find = || unsafe {
-            let Some(list) = self.list else { return self.is_qemu_7.then(|| qemu_7::find(cpu, name))? };
-            let list = &*list(cpu);
-            let is_wanted = |one: &&Description| !one.name.is_null() && CStr::from_ptr(one.name) == name;
-            from_raw_parts(list.data, list.length as usize).iter().find(is_wanted).map(|one| one.number)
+        let key = (cpu, CString::from(name));
+        if let Some(known) = self.numbers.get(&key) {
+            return *known;
+        }
+        let number = match self.is_qemu_7 && self.list.is_none() {
+            true => qemu_7::find(cpu, name),
+            false => self
+                .describe(cpu)
+                .find(|one| one.name.as_bytes() == name.to_bytes())
+                .map(|one| one.number as c_int),
         };
-        *self.numbers.entry((cpu, name.into())).or_insert_with(find)
+        *self.numbers.entry(key).or_insert(number)
     }
 }

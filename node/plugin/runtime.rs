@@ -20,6 +20,14 @@ mod libc {
         pub safe fn ftruncate64(file: c_int, bytes: i64) -> c_int;
         pub fn getenv(name: *const c_char) -> *const c_char;
         pub fn __errno_location() -> *mut c_int;
+        pub fn mmap64(
+            at: *mut c_void,
+            bytes: usize,
+            protection: c_int,
+            flags: c_int,
+            file: c_int,
+            offset: i64,
+        ) -> *mut u8;
         pub fn close(file: c_int) -> c_int;
     }
 }
@@ -27,6 +35,9 @@ mod libc {
 /// `O_WRONLY | O_CREAT | O_TRUNC`.
 const CREATE: c_int = 0o1101;
 const READ_WRITE: c_int = 2;
+const CREATE_FOR_MAPPING: c_int = 0o1102;
+const READABLE_AND_WRITABLE: c_int = 3;
+const SHARED: c_int = 1;
 const INTERRUPTED: c_int = 4;
 const STANDARD_ERROR: c_int = 2;
 
@@ -85,6 +96,18 @@ fn read_to_end(file: c_int) -> Vec<u8> {
         contents.extend_from_slice(&buffer[..count as usize]);
     }
     contents
+}
+
+/// Creates a sparse file of this size, and maps it for good.
+pub fn map(path: &CStr, bytes: usize) -> Option<*mut u8> {
+    // SAFETY: `path` is NUL-terminated, and the kernel chooses an unused address.
+    unsafe {
+        let file = libc::open64(path.as_ptr(), CREATE_FOR_MAPPING, 0o600);
+        (file >= 0 && libc::ftruncate64(file, bytes as i64) == 0).then_some(())?;
+        let start = libc::mmap64(core::ptr::null_mut(), bytes, READABLE_AND_WRITABLE, SHARED, file, 0);
+        libc::close(file);
+        (start.addr() != usize::MAX).then_some(start)
+    }
 }
 
 /// A file to which QEMU keeps appending.

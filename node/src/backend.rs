@@ -181,6 +181,8 @@ pub struct SpanRequest {
     pub build: Option<String>,
     /// Files, disks or a log that replace the recorded ones. Only QEMU supports another log.
     pub overrides: Overrides,
+    /// The number of instructions after each of which a comparison on QEMU may read the registers. 0 selects the default.
+    pub budget: u32,
 }
 
 impl SpanRequest {
@@ -197,4 +199,6 @@ pub struct Comparison {
     pub finding: Option<Finding>,
     /// The total number of instructions that the two runs executed during the search.
     pub replayed_instructions: u64,
+    /// The details of the finding, or what the search may have missed.
+    pub explanation: Option<heddle_proto::report::Explanation>,
 }

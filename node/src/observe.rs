@@ -18,6 +18,7 @@ pub mod races;
 pub mod ranges;
 pub mod shadow;
 pub mod summary;
+pub mod trace;
 pub mod trap_log;
 mod words;
 

@@ -3642,7 +3642,7 @@ pub struct SubmitRequest {
     /// For a hunt: the files, disks or log to replace on the candidate's side, as JSON.
     #[prost(bytes = "bytes", tag = "6")]
     pub side_b: ::prost::bytes::Bytes,
-    /// For an index job: the number of snapshots to create.
+    /// For an index job: the number of snapshots to create. For a hunt: its `--budget`, or 0.
     #[prost(uint32, tag = "7")]
     pub snapshots: u32,
     /// The batch whose divergence this job investigates, if any.
@@ -3687,7 +3687,7 @@ pub struct BatchPlan {
     /// Stop the batch after this many jobs have diverged or failed. 0 means never.
     #[prost(uint32, tag = "7")]
     pub failures: u32,
-    /// For index jobs: the number of snapshots to create in each recording.
+    /// For index jobs: the number of snapshots to create in each recording. For hunts: as in `SubmitRequest`.
     #[prost(uint32, tag = "8")]
     pub snapshots: u32,
     /// For replays: the number of spans per recording. 0 lets the coordinator choose.
@@ -4044,7 +4044,7 @@ pub struct Task {
     pub every_instruction: bool,
     #[prost(bytes = "bytes", tag = "12")]
     pub side_b: ::prost::bytes::Bytes,
-    /// For an index task: the number of snapshots to create.
+    /// For an index task: the number of snapshots to create. For a lockstep task: as in `SubmitRequest`.
     #[prost(uint32, tag = "13")]
     pub snapshots: u32,
     /// For a record or archive task: `BatchPlan.guest`.

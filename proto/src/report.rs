@@ -1,8 +1,10 @@
 //! Reports on finished jobs. The table, JSON and HTML outputs are all rendered from these types.
 
 mod conclusion;
+mod explanation;
 
 pub use conclusion::{Conclusion, Judgement, WithJudgement};
+pub use explanation::Explanation;
 
 use crate::event::{Position, Role};
 use crate::id::{Hash, RecordingId};
@@ -14,6 +16,9 @@ use std::collections::BTreeMap;
 
 /// The error message of a cancelled job. Clients compare against this text, so it must not change.
 pub const CANCELLED: &str = "it was cancelled";
+
+/// The default number of instructions after each of which a hunt on QEMU compares the registers.
+pub const DEFAULT_HUNT_BUDGET: u32 = 2_000_000;
 
 /// The details of a job's outcome, which `JobRow.result` holds as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

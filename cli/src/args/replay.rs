@@ -146,6 +146,11 @@ pub struct Hunt {
     /// Compare with a replay that uses the event log of another recording (QEMU only).
     #[arg(long, value_name = "RECORDING", conflicts_with = "selector")]
     pub log: Option<String>,
+    /// Compare QEMU's registers after each of this many instructions, such as 50M [default: 2M].
+    ///
+    /// The instructions end at the first other difference, or else start at the beginning of the recording.
+    #[arg(long, value_name = "COUNT", value_parser = values::hunt_budget, requires = "against", conflicts_with_all = ["with", "log"])]
+    pub budget: Option<u32>,
     /// The additional symbols.
     #[command(flatten)]
     pub symbols: super::ExtraSymbols,

@@ -62,6 +62,11 @@ pub fn nonzero_size(text: &str) -> Result<u64, ValueError> {
     }
 }
 
+/// Parses the number of instructions after each of which a hunt compares registers.
+pub fn hunt_budget(text: &str) -> Result<u32, ValueError> {
+    nonzero_count(text)?.try_into().map_err(|_| ValueError::Expected("at most 4G"))
+}
+
 /// Parses a count that is not zero.
 pub fn nonzero_count(text: &str) -> Result<u64, ValueError> {
     match units::parse_count(text)? {

@@ -8,7 +8,7 @@ pub use range::{Range, Stop};
 use super::source::Source;
 use super::{counted, grouped, plain, quoted};
 use heddle_proto::RecordingId;
-use heddle_proto::report::{DivergenceReport, HuntResult, Interval, Repeated};
+use heddle_proto::report::{DivergenceReport, Explanation, HuntResult, Interval, Repeated};
 use heddle_proto::verdict::{Masked, on_hart};
 use heddle_proto::wire::JobOutcome;
 use serde::Serialize;
@@ -23,6 +23,9 @@ pub struct Details {
     /// The source code at the divergence.
     #[serde(flatten)]
     pub source: Source,
+    /// The details of the instruction, and the limits of the search.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub explanation: Option<Explanation>,
     /// The range that contains the divergence, if a hunt in a QEMU recording found no single instruction.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub range: Option<Range>,
@@ -44,6 +47,27 @@ pub fn debug_command(id: RecordingId, icount: u64) -> String {
 pub fn location(pc: u64, hart: Option<u32>, function: Option<&str>, instruction: &str) -> String {
     let function = function.map_or_else(String::new, |name| format!(" in {}", plain(name)));
     format!("{pc:#x}{}{function}  {}", on_hart(hart), plain(instruction)).trim_end().into()
+}
+
+/// Formats the lines of a report that describe the instruction, and say whether it is certainly the first.
+fn explanation_text(explanation: &Explanation) -> String {
+    let Explanation { is_first, caveat, bytes, operands, device, notes } = explanation;
+    let bytes = Vec::from_iter(bytes.as_bytes().chunks(2).map(String::from_utf8_lossy)).join(" ");
+    let first = match is_first {
+        true => "certainly the first with another result in registers or memory".into(),
+        false => format!("not certainly the first: {caveat}"),
+    };
+    let lines = [
+        ("bytes", bytes),
+        ("before", operands.join(" ")),
+        ("device", device.clone().unwrap_or_default()),
+        ("certainty", first),
+    ];
+    let lines = lines.into_iter().chain(notes.iter().map(|note| ("note", note.clone())));
+    lines
+        .filter(|(_, text)| !text.is_empty())
+        .map(|(label, text)| format!("   {label:<9} {}\n", plain(&text)))
+        .collect()
 }
 
 /// Formats a divergence report as text. `options` is appended to the suggested command line that repeats the
@@ -81,6 +105,9 @@ pub fn report_text(card: &DivergenceReport, details: &Details, name: &str, optio
         out.push_str("\n no divergence");
         for line in card.hunted.inputs.iter().flatten() {
             out.push_str(&format!("\n   input     {line}"));
+        }
+        if let Some(explanation) = &details.explanation {
+            out.push_str(&format!("\n   limits    {}", plain(&explanation.caveat)));
         }
         return out;
     }
@@ -133,6 +160,7 @@ pub fn report_text(card: &DivergenceReport, details: &Details, name: &str, optio
         location(finding.pc, finding.hart, details.source.place().as_deref(), &finding.instruction),
         finding.differs.join(", ")
     ));
+    out.extend(details.explanation.iter().map(explanation_text));
     for line in &finding.inputs {
         out.push_str(&format!("   input     {line}\n"));
     }

@@ -168,6 +168,10 @@ impl Scheduler {
                 }
                 task.state = TaskState::Done;
                 task.node = report.node.clone();
+                if matches!(result, TaskResult::Lockstep { .. }) {
+                    task.explanation =
+                        heddle_proto::report::Explanation::from_result(&report.verdict).map(Box::new);
+                }
                 task.result = Some(result);
                 task.elapsed_us = report.elapsed_us;
                 task.confirm_divergence();

@@ -76,7 +76,14 @@ fn task_row(index: usize, task: &Task) -> v1::TaskRow {
         to_icount: task.span.from_icount + task.span.instructions,
         node: task.node.clone(),
         attempt: task.attempt,
-        verdict: task.result.as_ref().and_then(|r| serde_json::to_vec(r).ok()).unwrap_or_default().into(),
+        verdict: task
+            .result
+            .as_ref()
+            .map(|result| {
+                heddle_proto::report::Explanation::encode_result(result, task.explanation.as_deref())
+            })
+            .unwrap_or_default()
+            .into(),
         elapsed_us: task.elapsed_us,
         what: task.phase.into(),
         snapshot_fault: task.snapshot_fault().unwrap_or_default(),

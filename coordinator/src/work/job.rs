@@ -6,7 +6,7 @@ mod snapshot_check;
 use crate::work::confirm::INCONCLUSIVE_RETRIES;
 use crate::work::spec::{JobSpec, Submission};
 use heddle_proto::qemu::{BROUGHT, BUILD_PREFIX};
-use heddle_proto::report::{JobResult, Judgement};
+use heddle_proto::report::{Explanation, JobResult, Judgement};
 use heddle_proto::verdict::{TaskResult, Verdict};
 use heddle_proto::wire::Phase;
 pub use heddle_proto::wire::{JobKind, JobState};
@@ -48,7 +48,7 @@ pub struct Job {
     /// that the nodes interpret.
     #[serde(default)]
     pub side_b: Vec<u8>,
-    /// For an index job, the number of snapshots to create.
+    /// For an index job, the number of snapshots to create. For a hunt, its budget.
     #[serde(default)]
     pub snapshots: u32,
     /// Whether the job is running, done or failed.
@@ -157,6 +157,9 @@ pub struct Task {
     pub node: String,
     /// The result, once the task is done.
     pub result: Option<TaskResult>,
+    /// The details that the node has sent with the result of a comparison.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub explanation: Option<Box<Explanation>>,
     /// The verdict for the part of the span that earlier nodes replayed before they shut down. `span` covers
     /// only the remaining part.
     #[serde(default, rename = "before", skip_serializing_if = "Option::is_none")]
@@ -286,7 +289,7 @@ impl Job {
         created_unix_ms: u64,
     ) -> Job {
         let (side_b, snapshots) = match &submission.spec {
-            JobSpec::Hunt { overrides, .. } => (overrides.clone(), 0),
+            JobSpec::Hunt { overrides, budget, .. } => (overrides.clone(), *budget),
             JobSpec::Index { snapshots } => (vec![], *snapshots),
             JobSpec::Replay { .. } | JobSpec::Record { .. } | JobSpec::Archive { .. } => (vec![], 0),
         };
@@ -354,6 +357,7 @@ impl Task {
             avoid: None,
             node: String::new(),
             result: None,
+            explanation: None,
             handed_off: None,
             snapshot_attempt: None,
             has_broken_snapshot: false,

@@ -178,7 +178,7 @@ mod tests {
     #[test]
     fn span_count_follows_the_spec_and_the_limits() {
         let limits = Limits { spans_max: 6, span_instructions: 400 };
-        let with_files = JobSpec::Hunt { overrides: vec![], replaces_files: true, from_icount: 0 };
+        let with_files = JobSpec::Hunt { overrides: vec![], replaces_files: true, from_icount: 0, budget: 0 };
         for (spec, count) in [
             (JobSpec::Replay { spans: Some(2) }, 2),
             (JobSpec::Replay { spans: Some(u32::MAX) }, 6),

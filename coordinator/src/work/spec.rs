@@ -29,6 +29,8 @@ pub enum JobSpec {
         replaces_files: bool,
         /// Spans that end before this instruction count are skipped.
         from_icount: u64,
+        /// The number of instructions after each of which QEMU's registers may be compared. 0 selects the default.
+        budget: u32,
     },
     /// Adds snapshots to the recording.
     Index {
@@ -95,7 +97,7 @@ impl JobSpec {
 
     /// Returns a hunt without overrides that skips the spans before `from_icount`.
     pub fn hunt_from(from_icount: u64) -> JobSpec {
-        JobSpec::Hunt { overrides: vec![], replaces_files: false, from_icount }
+        JobSpec::Hunt { overrides: vec![], replaces_files: false, from_icount, budget: 0 }
     }
 
     /// Returns the kind's name in gRPC messages and stored rows.
@@ -126,6 +128,7 @@ impl Submission {
                 replaces_files: replaces_files(&request.side_b)?,
                 overrides: request.side_b.to_vec(),
                 from_icount: request.from_icount,
+                budget: request.snapshots,
             },
             kind if !request.side_b.is_empty() => return Err(InvalidSpec::UnexpectedOverrides(kind)),
             JobKind::Replay => JobSpec::Replay { spans: Some(request.spans.max(1)) },
@@ -145,7 +148,12 @@ impl Submission {
     pub fn from_plan(plan: &v1::BatchPlan) -> Result<Submission, UnknownWord> {
         let spec = match plan.kind.parse()? {
             JobKind::Replay => JobSpec::Replay { spans: (plan.spans > 0).then_some(plan.spans) },
-            JobKind::Hunt => JobSpec::hunt_from(0),
+            JobKind::Hunt => JobSpec::Hunt {
+                overrides: vec![],
+                replaces_files: false,
+                from_icount: 0,
+                budget: plan.snapshots,
+            },
             JobKind::Index => JobSpec::Index { snapshots: plan.snapshots.min(BATCH_SNAPSHOTS_MAX) },
             JobKind::Record => JobSpec::Record { guest: plan.guest.clone() },
             JobKind::Archive => JobSpec::Archive { step: plan.guest.clone() },

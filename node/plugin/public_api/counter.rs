@@ -5,6 +5,7 @@
 //! If it has expected another one there, the observation fails.
 
 use crate::api::{self, Handle, Instruction, NO_REGISTERS, WRITES, symbol};
+use crate::observe::instructions::without_x86_prefixes;
 use crate::observe::job::SpanFacts;
 use crate::runtime;
 use alloc::boxed::Box;
@@ -187,9 +188,7 @@ impl Counter {
 
 /// Returns whether `bytes` encode x86's `movs` or `stos`.
 pub fn is_x86_copy(bytes: &[u8]) -> bool {
-    let is_prefix =
-        |byte: &u8| matches!(byte, 0x26 | 0x2e | 0x36 | 0x3e | 0x40..=0x4f | 0x64..=0x67 | 0xf2 | 0xf3);
-    matches!(bytes, [prefixes @ .., 0xa4 | 0xa5 | 0xaa | 0xab] if prefixes.iter().all(is_prefix))
+    matches!(without_x86_prefixes(bytes), [0xa4 | 0xa5 | 0xaa | 0xab])
 }
 
 extern "C" fn entering(_: c_uint, block: *mut c_void) {

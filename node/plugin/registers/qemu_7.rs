@@ -1,8 +1,12 @@
 //! Gives QEMU 7.2 the access to registers that later versions offer to plugins. This relies on the layout of a few of its
 //! structures, which is checked before use.
 
-use super::{Array, Reader};
+use super::{Array, Named, Reader, numbered};
 use crate::api::{Handle, symbol};
+use crate::observe::instructions::InstructionSet;
+use alloc::ffi::CString;
+use alloc::string::String;
+use alloc::vec::Vec;
 use core::ffi::{CStr, c_char, c_int, c_uint, c_void};
 use core::slice::from_raw_parts;
 
@@ -15,6 +19,32 @@ const READS_REGISTERS: c_uint = 2;
 const PT_LOAD: u32 = 1;
 const PT_GNU_RELRO: u32 = 0x6474_e552;
 const READ_WRITE: c_int = 3;
+
+/// The names of the core registers in gdb's order. `r8-15` stands for a series, and `x:25` gives the number of a name.
+const X86_64: &str = "rax rbx rcx rdx rsi rdi rbp rsp r8-15 rip eflags cs ss ds es fs gs fs_base gs_base k_gs_base cr0 cr2 \
+    cr3 cr4 cr8 efer st0-7 fctrl fstat ftag fiseg fioff foseg fooff fop xmm0-15 mxcsr";
+const I386: &str = "eax ecx edx ebx esp ebp esi edi eip eflags cs ss ds es fs gs fs_base gs_base k_gs_base cr0 cr2 cr3 cr4 \
+    cr8 efer st0-7 fctrl fstat ftag fiseg fioff foseg fooff fop xmm0-7 mxcsr";
+const AARCH64: &str = "x0-30 sp pc cpsr";
+const ARM: &str = "r0-12 sp lr pc cpsr:25";
+const CORTEX_M: &str = "r0-12 sp lr pc xpsr:25";
+const RISCV: &str = "zero ra sp gp tp t0-2 fp s1 a0-7 s2-11 t3-6 pc";
+/// The end of the file name and the registers of each further group.
+const GROUPS: [(&str, &str); 9] = [
+    ("aarch64-fpu.xml", "v0-31 fpsr fpcr"),
+    ("sve-registers.xml", "z0-31 fpsr fpcr p0-15 ffr"),
+    ("arm-neon.xml", "d0-31 fpscr:48"),
+    ("arm-vfp3.xml", "d0-31 fpscr"),
+    ("arm-vfp.xml", "d0-15 fpscr"),
+    ("bit-fpu.xml", "ft0-7 fs0-1 fa0-7 fs2-11 ft8-11"),
+    ("riscv-vector.xml", "v0-31"),
+    ("-virtual.xml", "priv"),
+    (
+        "riscv-csr.xml",
+        "fflags:1 frm vstart:8 vxsat vxrm stvec:261 sscratch:320 sepc scause stval satp:384 mstatus:768 medeleg:770 mie:772 \
+         mtvec mscratch:832 mepc mcause mtval vl:3104 vtype",
+    ),
+];
 
 /// `GDBRegisterState`: a group of registers besides the core ones.
 #[repr(C)]
@@ -108,11 +138,7 @@ pub unsafe fn read(cpu: Handle, buffer: *mut Array<u8>, number: c_int) {
 pub fn find(cpu: Handle, name: &CStr) -> Option<c_int> {
     // SAFETY: this is the function's type, and all strings are NUL-terminated.
     unsafe {
-        let first = |file: &str| {
-            let is_wanted =
-                |group: &Group| CStr::from_ptr(group.description).to_bytes().ends_with(file.as_bytes());
-            find_group(cpu, is_wanted).map(|(_, group)| group.first)
-        };
+        let first = |file| first_of_group(cpu, file);
         match name.to_str().ok()? {
             "priv" => first("-virtual.xml"),
             "sscratch" => Some(first("riscv-csr.xml")? + 0x140),
@@ -128,6 +154,61 @@ pub fn find(cpu: Handle, name: &CStr) -> Option<c_int> {
             }
         }
     }
+}
+
+/// Lists the registers of a CPU whose first register has `word_bytes` bytes.
+pub fn list(
+    cpu: Handle,
+    set: InstructionSet,
+    is_cortex_m: bool,
+    word_bytes: usize,
+    arm_system: &str,
+) -> Vec<Named> {
+    let core = match (set, word_bytes) {
+        (InstructionSet::X86, 8) => X86_64,
+        (InstructionSet::X86, _) => I386,
+        (InstructionSet::Arm, 8) => AARCH64,
+        (InstructionSet::Arm, _) if is_cortex_m => CORTEX_M,
+        (InstructionSet::Arm, _) => ARM,
+        (InstructionSet::Riscv32 | InstructionSet::Riscv64, _) => RISCV,
+        (InstructionSet::Other, _) => return Vec::new(),
+    };
+    let mut all = expand(core, 0);
+    for (file, names) in GROUPS {
+        all.extend(first_of_group(cpu, file).into_iter().flat_map(|first| expand(names, first as u64)));
+    }
+    let system =
+        |name: &str| Some(Named { number: find(cpu, &CString::new(name).ok()?)? as u64, name: name.into() });
+    all.extend(arm_system.split_ascii_whitespace().filter(|_| set == InstructionSet::Arm).filter_map(system));
+    all
+}
+
+fn expand(names: &str, first: u64) -> Vec<Named> {
+    let mut all = Vec::new();
+    let mut next = 0;
+    for word in names.split_ascii_whitespace() {
+        let (word, number) = word.split_once(':').unwrap_or((word, ""));
+        next = number.parse().unwrap_or(next);
+        let series = word.split_once('-').and_then(|(start, last)| {
+            let (letters, start) = start.split_at(start.find(|character: char| character.is_ascii_digit())?);
+            Some(Vec::from_iter(
+                (start.parse::<u8>().ok()?..=last.parse().ok()?).map(|index| numbered(letters, index)),
+            ))
+        });
+        for name in series.unwrap_or_else(|| Vec::from([String::from(word)])) {
+            all.push(Named { number: first + next, name });
+            next += 1;
+        }
+    }
+    all
+}
+
+/// Returns the number of the first register of the group whose file name ends in `file`.
+fn first_of_group(cpu: Handle, file: &str) -> Option<c_int> {
+    // SAFETY: the name is NUL-terminated.
+    let is_wanted =
+        |group: &Group| unsafe { CStr::from_ptr(group.description) }.to_bytes().ends_with(file.as_bytes());
+    find_group(cpu, is_wanted).map(|(_, group)| group.first)
 }
 
 /// Returns the CPU's architectural state, and the first wanted group.

@@ -97,7 +97,7 @@ impl Backend for BuiltinBackend {
         } else {
             compare::first_effect(span, build, &request.overrides, control).instrument(run_span()).await?
         };
-        Ok(Comparison { finding, replayed_instructions })
+        Ok(Comparison { finding, replayed_instructions, explanation: None })
     }
 
     async fn debug(&self, recording: &Recording, icount: u64, options: DebugOptions) -> Result<GdbServer> {

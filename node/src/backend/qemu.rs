@@ -15,7 +15,7 @@ use crate::gdb_server::{DebugOptions, GdbServer};
 use crate::guest_symbols::GuestSymbols;
 use crate::observe::{Job, Moment, Observed};
 use crate::probe::Probe;
-use crate::qemu::compare::{self, Side};
+use crate::qemu::compare::{self, Found, Limits, Side};
 use crate::qemu::doctor::SEVERAL_CPUS;
 use crate::qemu::doctor::first_use;
 use crate::qemu::install::builds::{QemuBuild, UnknownMachine};
@@ -31,6 +31,7 @@ use anyhow::{Context, Result, bail, ensure};
 use heddle_link::telemetry::part_of_trace;
 use heddle_proto::clock::GuestClock;
 use heddle_proto::qemu::{MISSING_BUILD_REMEDY, QemuSpec};
+use heddle_proto::report::DEFAULT_HUNT_BUDGET;
 use heddle_proto::v1::SpanBounds;
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{Hash, RecordingId, Verdict};
@@ -171,7 +172,7 @@ impl Backend for QemuBackend {
                 // There is no candidate, so the replay can be compared only with the log.
                 let (finding, replayed_instructions) =
                     spawn_blocking(move || stop::locate(&span, &build, end, &is_cancelled)).await??;
-                return Ok(Comparison { finding, replayed_instructions });
+                return Ok(Comparison { finding, replayed_instructions, explanation: None });
             }
             let candidate =
                 Side { span: span.clone().with_overrides(&context.store, &request.overrides).await?, build };
@@ -184,10 +185,16 @@ impl Backend for QemuBackend {
                      installed; {MISSING_BUILD_REMEDY}"
                 )));
             }
-            let (finding, replayed_instructions) =
-                spawn_blocking(move || compare::first_effect(&baseline, &candidate, end, &is_cancelled))
-                    .await??;
-            Ok(Comparison { finding, replayed_instructions })
+            let limits = Limits {
+                to: end,
+                recording: recording.first_icount()..recording.row.committed_icount,
+                budget: if request.budget == 0 { DEFAULT_HUNT_BUDGET } else { request.budget }.into(),
+                has_diverged: !every_instruction,
+                has_other_inputs: !request.overrides.is_empty(),
+            };
+            let search = move || compare::first_difference(&baseline, &candidate, &limits, &is_cancelled);
+            let Found { finding, explanation, replayed } = spawn_blocking(search).await??;
+            Ok(Comparison { finding, replayed_instructions: replayed, explanation: Some(explanation) })
         };
         in_slot(control.clone(), or_from_power_on(&recording.manifest, &request.bounds, run)).await
     }

@@ -90,6 +90,7 @@ fn run(
             hits,
             shifts: Shifts::default(),
         }),
+        Goal::Trace { .. } => anyhow::bail!("only QEMU writes traces"),
         Goal::Races => {
             // Native code would return to the interpreter for every access.
             machine.set_execution(Execution::Interpreter);

@@ -53,11 +53,17 @@ impl InstructionSet {
     }
 }
 
-fn x86(mut bytes: &[u8]) -> Exit {
-    while let [0x26 | 0x2e | 0x36 | 0x3e | 0x40..=0x4f | 0x64..=0x67 | 0xf2 | 0xf3, rest @ ..] = bytes {
+/// Returns an x86 instruction without its legacy and REX prefixes.
+pub fn without_x86_prefixes(mut bytes: &[u8]) -> &[u8] {
+    while let [0x26 | 0x2e | 0x36 | 0x3e | 0x40..=0x4f | 0x64..=0x67 | 0xf0 | 0xf2 | 0xf3, rest @ ..] = bytes
+    {
         bytes = rest;
     }
-    match bytes {
+    bytes
+}
+
+fn x86(bytes: &[u8]) -> Exit {
+    match without_x86_prefixes(bytes) {
         [0xe8, _, _] | [0xe8, _, _, _, _] | [0x9a, _, _, _, _, ..] => Exit::Call,
         [0xff, operand, ..] if matches!(operand >> 3 & 7, 2 | 3) => Exit::Call,
         [0xc3 | 0xcb] | [0xc2 | 0xca, _, _] => Exit::Return,

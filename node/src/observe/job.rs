@@ -30,6 +30,11 @@ pub enum Goal {
     Loads,
     /// The [races and interruptions](super::races).
     Races,
+    /// The [trace](super::trace) of the window. If that is empty, only the hash.
+    Trace {
+        /// Whether to read the value of each access from memory, because the other build of the hunt must do so.
+        reads_values_back: bool,
+    },
 }
 
 /// An observation of one span.
@@ -196,6 +201,7 @@ impl Job {
             Goal::Exceptions => words.push(4),
             Goal::Handlers => words.push(5),
             Goal::Races => words.push(6),
+            Goal::Trace { reads_values_back } => words.extend([8, u64::from(*reads_values_back)]),
             Goal::Points(points) => words.extend([7].iter().chain(points)),
         }
         to_bytes(&words)
@@ -237,6 +243,7 @@ impl Job {
             [4] => Goal::Exceptions,
             [5] => Goal::Handlers,
             [6] => Goal::Races,
+            [8, reads_back] => Goal::Trace { reads_values_back: reads_back != 0 },
             [7, ref points @ ..] => Goal::Points(points.to_vec()),
             _ => return None,
         };

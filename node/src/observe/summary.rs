@@ -52,7 +52,13 @@ impl Summary {
                 Vec::new()
             }
             Goal::Accesses(filter) => Vec::from([self.last_write(filter, window)?]),
-            Goal::Points(_) | Goal::Traps | Goal::Exceptions | Goal::Handlers | Goal::Loads | Goal::Races => {
+            Goal::Points(_)
+            | Goal::Traps
+            | Goal::Exceptions
+            | Goal::Handlers
+            | Goal::Loads
+            | Goal::Races
+            | Goal::Trace { .. } => {
                 return None;
             }
         };

@@ -1,39 +1,38 @@
-//! Finds the exact instruction at which two replays of a QEMU recording diverge.
+//! Finds the instruction at which two replays of a QEMU recording diverge.
 //!
-//! The baseline (side A) and the candidate (side B) start at the same position and pause at the same icounts.
-//! When their registers differ, the interval after the last matching pause is searched again in smaller
-//! steps, down to a single instruction. If the registers always match, the search is repeated with full
-//! snapshots. The candidate may have modified input files. If the guest merely copies the modified bytes into
-//! RAM, the report lists them as differences in the inputs, not as differences in the guest's behaviour.
+//! ```text
+//! 1. scan     both replays hash their control flow and stores, which shows the first interval that differs
+//! 2. trace    both replays list their registers after each instruction, up to the end of that interval
+//! 3. confirm  both replays pause before the instruction that the traces blame, and compare their whole states
+//! 4. sample   if those differ already, or the traces agree, the states are compared in ever smaller steps
+//! ```
+//!
+//! The first two passes need Heddle's plugin. Without it, and if the candidate has other inputs, only the last one runs.
 
+mod device;
+mod lockstep;
+mod operands;
+mod sampling;
+mod traces;
+
+use crate::error::Inconclusive;
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::registers::{diff_registers, parse_pc};
-use crate::qemu::snapshot::Captured;
-use crate::qemu::snapshot::difference::{Difference, difference, page_hashes};
-use crate::qemu::span::{Overlay, QemuSpan};
-use crate::qemu::stepper::{Reached, Stepper};
-use crate::qemu::timeline::printed_bytes;
-use crate::replaced_file;
-use anyhow::{Context, Result, anyhow, bail};
-use heddle_proto::Hash;
-use heddle_proto::run::slots;
-use heddle_proto::verdict::Finding;
-use heddle_qemu::vmstate::PAGE;
-use heddle_replay_engine::page_tree::BlockSource;
-use std::collections::{BTreeMap, BTreeSet};
+use crate::qemu::span::QemuSpan;
+use anyhow::Result;
+use heddle_proto::report::Explanation;
+use heddle_proto::units::grouped;
+use heddle_proto::verdict::{Finding, Masked};
+use heddle_proto::{Body, QemuEvent};
+use lockstep::{Pass, Traced};
+use sampling::{Before, Probes, Report, Sampler, Searched};
+use std::ops::Range;
+use traces::{Difference, Executed};
 
-/// The number of evenly spaced points at which one search pass compares registers. Each comparison is cheap.
-const REGISTER_PROBES: u64 = 48;
-/// The number of evenly spaced points at which one search pass compares snapshots. Each comparison takes
-/// about a third of a second.
-const STATE_PROBES: u64 = 8;
-/// If files are replaced, the registers are compared after every instruction of a range that starts at
-/// power-on and is at most this long. That also finds an effect that would disappear between two probes.
-const EVERY_INSTRUCTION_MAX: u64 = 1024;
-/// The number of differing pages after which the comparison stops, because more would add no information.
-const EFFECTS_MAX: usize = 400;
-/// The maximum number of differences in a divergence report.
-const LINES_MAX: usize = 24;
+/// The number of instructions in the longest block that QEMU translates. A crash in the translator precedes all of them.
+const BLOCK_INSTRUCTIONS_MAX: u64 = 512;
+
+/// The most intervals that are traced because of a difference that then turns out to have no effect.
+const ROUNDS_MAX: usize = 8;
 
 /// One of the two replays being compared.
 #[derive(Clone)]
@@ -44,377 +43,320 @@ pub struct Side {
     pub build: QemuBuild,
 }
 
-/// The differences between the input files and disks of the baseline and the candidate.
-struct Inputs {
-    /// A description of each file or disk that differs.
-    lines: Vec<String>,
-    /// Whether a byte x of the baseline's inputs is a byte y in the candidate's, at index `256 * x + y`.
-    is_replaced: Vec<bool>,
-    /// The paths of the devices' fields that differ before the guest runs.
-    fields: BTreeSet<String>,
+/// The extent of a search.
+#[derive(Clone, Debug)]
+pub struct Limits {
+    /// The icount at which the search ends.
+    pub to: u64,
+    /// The icounts of the whole recording.
+    pub recording: Range<u64>,
+    /// The number of instructions after each of which the registers may be compared.
+    pub budget: u64,
+    /// Whether the candidate is known to diverge from the log. The search then skips differences that have no effect.
+    pub has_diverged: bool,
+    /// Whether the candidate has other files or another log than the baseline.
+    pub has_other_inputs: bool,
 }
 
-impl Inputs {
-    /// Compares the files and disks of two replays.
-    fn new(a: &Side, b: &Side) -> Result<Inputs> {
-        let mut inputs = Inputs { lines: vec![], is_replaced: vec![false; 1 << 16], fields: BTreeSet::new() };
-        let x = &a.span.contents;
-        let y = &b.span.contents;
-        let slots = slots(&a.span.manifest);
-        for (slot, (x, y)) in slots.iter().zip(x.files.iter().zip(&y.files)).filter(|(_, (x, y))| x != y) {
-            inputs.lines.push(replaced_file::describe(&slot.image.name, x, y));
-            inputs.add_replacements(x, y);
-        }
-        for (slot, (x, y)) in slots.iter().skip(x.files.len()).zip(x.disks.iter().zip(&y.disks)) {
-            let change = replaced_file::compare_disks(x, y, |x, y| inputs.add_replacements(x, y))?;
-            inputs.lines.extend((change.bytes > 0).then(|| change.describe(&slot.image.name)));
-        }
-        if !inputs.lines.is_empty() {
-            inputs.add_loaded_state(a, b)?;
-        }
-        Ok(inputs)
-    }
-
-    /// Adds the differences that QEMU creates by loading the files. The files alone do not show them, because
-    /// two ELF files can load different offsets at the same address.
-    fn add_loaded_state(&mut self, a: &Side, b: &Side) -> Result<()> {
-        let Some((x, y)) = capture_both(&mut start(a)?, &mut start(b)?)? else { return Ok(()) };
-        let found = compare_pages(a, &x, &y, |_, p, q| {
-            self.add_replacements(p, q);
-            true
-        })?;
-        self.fields = found.fields.into_iter().map(|(path, ..)| path).collect();
-        Ok(())
-    }
-
-    /// Notes that `b` replaces `a`. The shorter one counts as padded with zeros, as unused memory is.
-    fn add_replacements(&mut self, a: &[u8], b: &[u8]) {
-        let byte = |bytes: &[u8], at: usize| bytes.get(at).copied().unwrap_or(0);
-        for at in 0..a.len().max(b.len()) {
-            self.is_replaced[Inputs::index(byte(a, at), byte(b, at))] = true;
-        }
-    }
-
-    /// Returns whether all differences between two RAM pages could have been copied from the input files.
-    /// That is the case if, wherever `a` has byte x and `b` has a different byte y, the candidate's inputs
-    /// also replace an x with a y somewhere.
-    fn explain(&self, a: &[u8], b: &[u8]) -> bool {
-        a.iter().zip(b).all(|(x, y)| x == y || self.is_replaced[Inputs::index(*x, *y)])
-    }
-
-    fn index(x: u8, y: u8) -> usize {
-        usize::from(x) << 8 | usize::from(y)
-    }
+/// The result of a search.
+pub struct Found {
+    /// The first difference, if there is one.
+    pub finding: Option<Finding>,
+    /// The details of the finding, or what the search may have missed.
+    pub explanation: Explanation,
+    /// The number of instructions that both sides have replayed.
+    pub replayed: u64,
 }
 
-enum PassResult {
-    /// The replays diverge after icount `lo`, and no later than `hi`.
-    Diverged { lo: u64, hi: u64 },
-    /// The replays matched at every pause.
-    Equal,
+/// A finding with its details.
+type Explained = (Finding, Explanation);
+
+/// The result of checking a difference between two traces against the whole states.
+enum Confirmed {
+    /// The difference starts at the blamed instruction.
+    Here(Explained),
+    /// The difference starts within these icounts, which `Probes` can show. Failing that, the finding stands.
+    Within(Range<u64>, Probes, Option<Explained>),
 }
 
-/// Finds the first divergence between the start of the span and icount `to`. Also returns the total number of
-/// instructions that the search replayed.
-pub fn first_effect(
+struct Search<'a> {
+    a: &'a Side,
+    b: &'a Side,
+    limits: &'a Limits,
+    is_cancelled: &'a (dyn Fn() -> bool + Sync),
+    sampler: Sampler<'a>,
+}
+
+/// Finds the first difference between the baseline `a` and the candidate `b`.
+pub fn first_difference(
     a: &Side,
     b: &Side,
-    to: u64,
+    limits: &Limits,
     is_cancelled: &(dyn Fn() -> bool + Sync),
-) -> Result<(Option<Finding>, u64)> {
-    let inputs = Inputs::new(a, b)?;
-    let from = a.span.from.icount;
-    let (printed, has_baseline_stalled, mut replayed) = {
-        let mut x = start(a)?;
-        let mut y = start(b)?;
-        advance_both(&mut x, &mut y, to)?;
-        (console_difference(a, &x, &y)?, x.has_stalled, (x.icount - from) + y.icount.saturating_sub(from))
+) -> Result<Found> {
+    let mut search = Search { a, b, limits, is_cancelled, sampler: Sampler::new(a, b, is_cancelled)? };
+    let traced = match limits.has_other_inputs {
+        true => Err("the inputs differ".into()),
+        false => match search.with_plugin() {
+            Err(error) if error.is::<Inconclusive>() => return Err(error),
+            traced => traced.map_err(|error| format!("Heddle's plugin cannot trace them ({error:#})")),
+        },
     };
-    // If the console outputs differ, first search only up to the point where they start to differ. An
-    // emulator bug can make the guest print wrong output without leaving a lasting change in its state.
-    // Comparing states at intervals over the whole range would miss such a bug.
-    let searches = printed.map(|at| (false, at)).into_iter().chain([(false, to), (true, to)]);
-    for (compares_snapshots, to) in searches {
-        let mut equal_at = from;
-        while let Some(icount) =
-            narrow(a, b, (equal_at, to), compares_snapshots, &inputs, is_cancelled, &mut replayed)?
-        {
-            let finding = build_report(a, b, icount, &inputs, &mut replayed)?;
-            if !finding.differs.is_empty() {
-                return Ok((Some(finding), replayed));
-            }
-            // The difference is not reproducible, so the guest did not cause it. For example, the host was so
-            // slow that one replay seemed stuck.
-            equal_at = icount;
+    let (finding, explanation) = match traced {
+        Ok(found) => found,
+        Err(reason) => {
+            let finding = search.sampler.first_effect(a.span.from.icount..limits.to, Probes::All)?;
+            let caveat = format!(
+                "the two replays were compared only at intervals, because {reason}; a difference that is soon \
+                 overwritten can be missed"
+            );
+            (finding, Explanation { caveat, ..Explanation::default() })
         }
-        if printed == Some(to) && !inputs.lines.is_empty() {
-            // A replaced instruction printed another byte without changing a register.
-            let finding = build_report(a, b, to, &inputs, &mut replayed)?;
-            let differs = vec!["console output".into()];
-            return Ok((Some(Finding { kind: "output".into(), differs, ..finding }), replayed));
-        }
-    }
-    // If the baseline stalls, the rest of the recording was not compared, so the files may have an effect.
-    let has_no_effect = !inputs.lines.is_empty() && !has_baseline_stalled;
-    Ok((has_no_effect.then(|| replaced_file::no_effect(to, inputs.lines)), replayed))
+    };
+    let replayed = search.sampler.replayed;
+    let finding = finding.map(|finding| Finding { replayed_instructions: replayed, ..finding });
+    Ok(Found { finding, explanation, replayed })
 }
 
-/// Returns the first icount after `lo`, and no later than `hi`, at which the search sees a difference.
-fn narrow(
-    a: &Side,
-    b: &Side,
-    (mut lo, mut hi): (u64, u64),
-    compares_snapshots: bool,
-    inputs: &Inputs,
-    is_cancelled: &dyn Fn() -> bool,
-    replayed: &mut u64,
-) -> Result<Option<u64>> {
-    let mut found = None;
-    while hi - lo > 1 || found.is_none() {
-        if is_cancelled() {
-            bail!("the task was cancelled");
-        }
-        let pass = search_pass(a, b, (lo, hi), compares_snapshots, inputs, replayed)?;
-        let PassResult::Diverged { lo: after, hi: until } = pass else { break };
-        found = Some(until);
-        if (after, until) == (lo, hi) {
-            break;
-        }
-        lo = after;
-        hi = until;
-    }
-    Ok(found)
-}
-
-/// Returns the icount of the first console write whose output differs between the two replays.
-fn console_difference(a: &Side, x: &Stepper, y: &Stepper) -> Result<Option<u64>> {
-    let from = a.span.from.icount;
-    let p = x.console()?;
-    let q = y.console()?;
-    let Some(at) = p.iter().zip(&q).position(|(p, q)| p != q) else { return Ok(None) };
-    let mut printed = 0usize;
-    let mut events = a.span.events.iter();
-    let write = events.find(|event| {
-        printed = printed.saturating_add(printed_bytes(event));
-        printed > at
-    });
-    Ok(write.map(|event| event.icount.max(from + 1)))
-}
-
-/// Runs both replays from `lo` to `hi`, comparing them at evenly spaced icounts.
-fn search_pass(
-    a: &Side,
-    b: &Side,
-    (lo, hi): (u64, u64),
-    compares_snapshots: bool,
-    inputs: &Inputs,
-    replayed: &mut u64,
-) -> Result<PassResult> {
-    let probes = if compares_snapshots { STATE_PROBES } else { REGISTER_PROBES };
-    let is_short = lo == 0 && hi <= EVERY_INSTRUCTION_MAX;
-    let checks_all = is_short && !compares_snapshots && !inputs.lines.is_empty();
-    let step = if checks_all { 1 } else { (hi - lo).div_ceil(probes).max(1) };
-    let mut x = start(a)?;
-    let mut y = start(b)?;
-    let from = x.icount;
-    advance_both(&mut x, &mut y, lo)?;
-    let mut equal_at = lo;
-    let mut next = lo;
-    let mut found = PassResult::Equal;
-    while next < hi {
-        next = (next + step).min(hi);
-        let (reached_a, reached_b) = advance_both(&mut x, &mut y, next)?;
-        let end = match (reached_a, reached_b) {
-            (Reached::Target, Reached::Target) => {
-                let is_equal = if compares_snapshots {
-                    is_state_equal(a, &mut x, &mut y, inputs)?
-                } else {
-                    x.all_registers()? == y.all_registers()?
-                };
-                if is_equal {
-                    equal_at = next;
-                    continue;
-                }
-                next
+impl Search<'_> {
+    fn with_plugin(&mut self) -> Result<(Option<Finding>, Explanation)> {
+        let Limits { to, budget, has_diverged, ref recording, .. } = *self.limits;
+        let from = self.a.span.from.icount;
+        let opening = from..to.min(recording.start.saturating_add(budget));
+        let mut searched = from;
+        let mut has_all_registers = true;
+        let mut first_masked: Option<Traced> = None;
+        for _ in 0..ROUNDS_MAX {
+            let interval =
+                if opening.end < to { self.run(self.b, Pass::Scan(searched..to))?.unequal } else { None };
+            let window = match &interval {
+                Some(Range { start, end }) => end.saturating_sub(budget).clamp(searched, *start)..*end,
+                None => opening.clone(),
+            };
+            let latest_end = to.min(window.end.saturating_add(budget));
+            let traced = if window.is_empty() {
+                Traced::default()
+            } else {
+                self.run(self.b, Pass::Trace { window, latest_end })?
+            };
+            let skipped = first_masked.as_ref().unwrap_or(&traced).masked.as_ref().filter(|_| has_diverged);
+            if let Some((finding, explanation)) = self.explain(&traced, skipped)? {
+                return Ok((Some(finding), explanation));
             }
-            (Reached::Exited(stderr), _) | (Reached::Stuck(_), Reached::Exited(stderr)) => {
-                bail!("QEMU exited while replaying the baseline: {stderr}")
+            has_all_registers &= traced.covered.is_empty() || traced.has_all_registers;
+            let is_complete = interval.is_none() && traced.unequal.is_none() && traced.lasting.is_none();
+            searched = if is_complete { to } else { traced.covered.end.max(searched) };
+            first_masked = first_masked.or(traced.masked.is_some().then_some(traced));
+            if interval.is_none() {
+                break;
             }
-            // The baseline reached the target icount, but the candidate is stuck before it.
-            (Reached::Target, Reached::Stuck(at)) => at.max(equal_at) + 1,
-            (Reached::Target, Reached::Exited(_)) => next,
-            // Both replays stopped at the same icount, so the guest has powered off.
-            (Reached::Stuck(at), Reached::Stuck(other)) if at == other => break,
-            (Reached::Stuck(at), Reached::Stuck(other)) => at.min(other).max(equal_at) + 1,
-            (Reached::Stuck(at), Reached::Target) => at.max(equal_at) + 1,
+        }
+        let sampled = if has_diverged || searched < to { self.sample(from..to, Probes::All)? } else { None };
+        let found = match (sampled, &first_masked) {
+            (None, Some(traced @ Traced { masked: Some(masked), .. })) => {
+                self.follow(masked, traced, None)?
+            }
+            (sampled, _) => sampled,
         };
-        found = PassResult::Diverged { lo: equal_at, hi: end.min(hi).max(equal_at + 1) };
-        break;
+        Ok(match found {
+            Some((finding, explanation)) => (Some(finding), explanation),
+            None => (
+                None,
+                Explanation {
+                    caveat: self.unsearched(searched, has_all_registers),
+                    ..Explanation::default()
+                },
+            ),
+        })
     }
-    *replayed += (x.icount - from) + (y.icount.saturating_sub(from));
-    Ok(found)
-}
 
-fn start(side: &Side) -> Result<Stepper> {
-    Stepper::start(&side.span, &side.build, false)
-}
-
-/// Advances both replays in parallel. Each needs its own core.
-fn advance_both(x: &mut Stepper, y: &mut Stepper, to: u64) -> Result<(Reached, Reached)> {
-    std::thread::scope(|scope| {
-        let other = scope.spawn(|| y.advance(to));
-        let first = x.advance(to)?;
-        let second = other.join().map_err(|_| {
-            anyhow::anyhow!("the thread that replays the second of the two compared executions panicked")
-        })??;
-        Ok((first, second))
-    })
-}
-
-fn is_state_equal(a: &Side, x: &mut Stepper, y: &mut Stepper, inputs: &Inputs) -> Result<bool> {
-    // QEMU cannot save while async events are queued. Treat the states as equal, and compare at the next
-    // pause.
-    let (Some(x), Some(y)) = (x.capture_for_comparison()?, y.capture_for_comparison()?) else {
-        return Ok(true);
-    };
-    if x.digest() == y.digest() {
-        return Ok(true);
+    /// Runs a pass on the baseline and `other`.
+    fn run(&mut self, other: &Side, pass: Pass) -> Result<Traced> {
+        let traced = lockstep::run([self.a, other], pass, self.limits.has_diverged, self.is_cancelled)?;
+        self.sampler.replayed += traced.replayed;
+        Ok(traced)
     }
-    let (effects, _) = classify_differences(a, &x, &y, inputs)?;
-    Ok(effects.is_empty())
-}
 
-/// Compares two snapshots. Returns two lists: the differences in the guest's behaviour, and the RAM pages
-/// that differ only because they hold a copy of a replaced input file.
-fn classify_differences(
-    a: &Side,
-    x: &Captured,
-    y: &Captured,
-    inputs: &Inputs,
-) -> Result<(Difference, Vec<String>)> {
-    let mut copies = vec![];
-    let mut effects = vec![];
-    let mut found = compare_pages(a, x, y, |(block, address), p, q| {
-        if inputs.explain(p, q) {
-            copies.push(format!("page {block} {address:#x}"));
-        } else {
-            effects.push((block.clone(), *address));
-        }
-        effects.len() <= EFFECTS_MAX
-    })?;
-    found.pages = effects;
-    found.fields.retain(|(path, ..)| !inputs.fields.contains(path));
-    Ok((found, copies))
-}
-
-/// Compares two snapshots. Passes the RAM block, the address and both contents of each differing page to
-/// `visit`, until that returns false.
-fn compare_pages(
-    a: &Side,
-    x: &Captured,
-    y: &Captured,
-    mut visit: impl FnMut(&(String, u64), &[u8], &[u8]) -> bool,
-) -> Result<Difference> {
-    let blocks = x.blocks.iter().chain(&y.blocks).cloned().collect();
-    let mut source = Overlay { blocks, below: a.span.blocks().clone() };
-    let found = difference(&x.root, &y.root, &mut source)?;
-    let mut hashes: BTreeMap<&str, [Vec<Hash>; 2]> = BTreeMap::new();
-    for place in &found.pages {
-        let block = place.0.as_str();
-        let page = (place.1 / PAGE as u64) as usize;
-        if !hashes.contains_key(block) {
-            let both = [ram_page_hashes(x, block, &mut source)?, ram_page_hashes(y, block, &mut source)?];
-            hashes.insert(block, both);
-        }
-        let [x_hashes, y_hashes] = &hashes[block];
-        let p = read_page(x_hashes[page], &mut source)?;
-        let q = read_page(y_hashes[page], &mut source)?;
-        if !visit(place, &p, &q) {
-            break;
+    /// Returns the finding that a trace leads to. `skipped` is an earlier difference that had no effect.
+    fn explain(&mut self, traced: &Traced, skipped: Option<&Difference>) -> Result<Option<Explained>> {
+        let masked = traced.masked.as_ref().filter(|_| !self.limits.has_diverged);
+        match (masked.or(traced.lasting.as_ref()), &traced.unequal) {
+            (Some(difference), _) => self.follow(difference, traced, skipped),
+            (None, Some(interval)) => self.sample(interval.clone(), Probes::All),
+            (None, None) => Ok(None),
         }
     }
-    Ok(found)
-}
 
-/// Saves the states of both replays. Returns `None` if QEMU cannot save them, now or on this machine.
-fn capture_both(x: &mut Stepper, y: &mut Stepper) -> Result<Option<(Captured, Captured)>> {
-    if x.ensure_savable().is_err() || y.ensure_savable().is_err() {
-        return Ok(None);
+    /// Returns the finding for a difference between the traces, or for its earlier cause.
+    fn follow(
+        &mut self,
+        difference: &Difference,
+        traced: &Traced,
+        skipped: Option<&Difference>,
+    ) -> Result<Option<Explained>> {
+        let (range, probes, later) = match self.confirm(difference, traced, skipped)? {
+            Confirmed::Here(explained) => return Ok(Some(explained)),
+            Confirmed::Within(range, probes, later) => (range, probes, later),
+        };
+        let Some((finding, mut explanation)) = self.sample(range, probes)? else { return Ok(later) };
+        explanation.notes.extend(later.and_then(|later| later_sight(&finding, later)));
+        Ok(Some((finding, explanation)))
     }
-    Ok(x.capture_for_comparison()?.zip(y.capture_for_comparison()?))
-}
 
-fn ram_page_hashes(state: &Captured, block: &str, source: &mut dyn BlockSource) -> Result<Vec<Hash>> {
-    let found = state.root.ram.iter().find(|(name, _, _)| name == block);
-    let (_, bytes, tree) = found.with_context(|| format!("the snapshot has no RAM block {block}"))?;
-    page_hashes(*bytes, *tree, source)
-}
-
-fn read_page(hash: Hash, source: &mut dyn BlockSource) -> Result<Vec<u8>> {
-    if hash == Hash::ZERO {
-        return Ok(vec![0; PAGE]);
-    }
-    let found = source.blocks(&[hash]).map_err(|error| anyhow!(error))?;
-    Ok(found.into_iter().next().unwrap_or_default())
-}
-
-/// Replays both sides again, pausing before and after instruction `hi`, and builds the divergence report.
-fn build_report(a: &Side, b: &Side, hi: u64, inputs: &Inputs, replayed: &mut u64) -> Result<Finding> {
-    let mut x = start(a)?;
-    let mut y = start(b)?;
-    let from = x.icount;
-    let (_, reached_b) = advance_both(&mut x, &mut y, hi - 1)?;
-    let before = x.registers()?;
-    let instruction = x.instruction(&before);
-    let hart = x.cpu_for_report();
-    if !matches!(reached_b, Reached::Exited(_)) {
-        // Reading the registers can change them, so treat both sides alike.
-        y.registers()?;
-    }
-    let (reached_a, reached_b) = advance_both(&mut x, &mut y, hi)?;
-    let mut differs = vec![];
-    let mut copies = vec![];
-    let kind = match (&reached_a, &reached_b) {
-        (Reached::Target, Reached::Target) => {
-            differs.extend(diff_registers(&x.all_registers()?, &y.all_registers()?));
-            if let Some((p, q)) = capture_both(&mut x, &mut y)? {
-                let (effects, input_copies) = classify_differences(a, &p, &q, inputs)?;
-                differs.extend(effects.lines(LINES_MAX));
-                copies = input_copies;
+    fn confirm(
+        &mut self,
+        difference: &Difference,
+        traced: &Traced,
+        skipped: Option<&Difference>,
+    ) -> Result<Confirmed> {
+        let from = self.a.span.from.icount;
+        let Some(executed) = &difference.executed else {
+            return Ok(Confirmed::Within(from..difference.seen_at.max(from + 1), Probes::All, None));
+        };
+        let icount = executed.icount;
+        // A pause races with a trap, so only the traces can say what such an instruction has changed.
+        let is_near_trap = [icount, icount + 1].iter().any(|at| self.has_trap_at(*at));
+        let mut report = match is_near_trap {
+            true => self.sampler.report_without_step(executed)?,
+            false => self.sampler.report(icount + 1)?,
+        };
+        let is_reproduced = !report.finding.differs.is_empty();
+        if !is_reproduced {
+            report.finding.kind = difference.kind.into();
+            report.finding.differs.clone_from(&difference.differs);
+        }
+        report.finding.masked = difference.equal_at.map(|to| Masked { from: icount + 1, to });
+        let has_ended = difference.kind != traces::STATE;
+        // The fetch of the next instruction can fault too.
+        let precedes_trap = self.has_trap_at(icount + 1) && difference.seen_at > icount;
+        let caveat = match report.before {
+            Before::Unknown => "QEMU cannot save the state before it, so devices were not compared".into(),
+            Before::Registers | Before::State => "the states already differ before it".into(),
+            _ if precedes_trap => "it ends in a trap, whose delivery may be at fault instead".into(),
+            _ if has_ended && !is_reproduced => "it is the last one that the candidate has started".into(),
+            _ if skipped.is_some() => "an earlier difference had no effect".into(),
+            _ if !traced.has_all_registers || report.has_hidden_registers => {
+                format!("{EQUAL_BEFORE}{SOME_REGISTERS}")
             }
-            "state"
+            _ if traced.covered.start > self.limits.recording.start => format!(
+                "{EQUAL_BEFORE}registers were compared after each instruction only from icount {}, so an earlier wrong \
+                 result may have been overwritten",
+                grouped(traced.covered.start)
+            ),
+            Before::Equal => String::new(),
+        };
+        let mut explanation = describe(executed, &mut report, caveat);
+        let note = match difference.kind {
+            traces::STALL if precedes_trap => Some(
+                "the log has a trap next that the candidate does not raise, for example because a timer is late",
+            ),
+            traces::STALL => Some("the candidate may have raised an exception that the log does not have"),
+            traces::STATE if difference.seen_at == icount && difference.is_after_instruction => {
+                Some("the instruction raises an exception; the values are those in the handler")
+            }
+            traces::STATE if !is_reproduced && !is_near_trap => Some(
+                "single steps hide this difference, so it depends on an earlier instruction of the same block",
+            ),
+            _ => None,
+        };
+        explanation.notes.extend(note.map(String::from));
+        explanation.notes.extend(skipped.map(Difference::masked_note));
+        let explained = (report.finding, explanation);
+        Ok(match report.before {
+            Before::Registers if icount > from => {
+                Confirmed::Within(from..icount, Probes::All, Some(explained))
+            }
+            Before::State if icount > from => {
+                Confirmed::Within(from..icount, Probes::Snapshots, Some(explained))
+            }
+            _ if has_ended && !is_reproduced && !(is_near_trap && difference.kind == traces::STALL) => {
+                let end = self.limits.to.min(icount + 1 + BLOCK_INSTRUCTIONS_MAX);
+                Confirmed::Within(icount..end, Probes::All, Some(explained))
+            }
+            _ => Confirmed::Here(explained),
+        })
+    }
+
+    /// Finds an instruction by sampling. Then traces the instructions up to it, for its operands or for an earlier cause.
+    fn sample(&mut self, range: Range<u64>, probes: Probes) -> Result<Option<Explained>> {
+        let Searched::Found(mut report) = self.sampler.search(range, probes)? else { return Ok(None) };
+        let end = report.finding.icount;
+        let is_late = matches!(report.before, Before::Registers | Before::State);
+        let length = if is_late { self.limits.budget } else { 1 };
+        let window = end.saturating_sub(length).max(self.a.span.from.icount)..end;
+        // The operands come from the baseline alone, because the candidate may end earlier.
+        let traced =
+            self.run(if is_late { self.b } else { self.a }, Pass::Trace { window, latest_end: end })?;
+        if let Some(difference) = traced.lasting.as_ref().filter(|_| is_late)
+            && let Confirmed::Here(explained) = self.confirm(difference, &traced, traced.masked.as_ref())?
+        {
+            return Ok(Some(explained));
         }
-        (_, Reached::Stuck(at)) => {
-            differs
-                .push(format!("side B stands still at icount {at}, waiting for an event that does not come"));
-            differs.extend(diff_registers(&x.all_registers()?, &y.all_registers()?));
-            "stall"
+        let caveat = match is_late {
+            true => "the states already differ before it".into(),
+            false if self.has_trap_at(end - 1) || self.has_trap_at(end) => {
+                "it is next to a trap, whose cause or delivery may be at fault instead".into()
+            }
+            false => "it was found by comparing whole states at intervals, so an earlier difference may have disappeared".into(),
+        };
+        let explanation = match traced.last.as_ref().filter(|last| last.icount + 1 == end) {
+            Some(executed) => describe(executed, &mut report, caveat),
+            None => Explanation { caveat, ..Explanation::default() },
+        };
+        Ok(Some((report.finding, explanation)))
+    }
+
+    /// Describes what a search without a finding may have missed, if the plugin has compared the replays up to `searched`.
+    fn unsearched(&self, searched: u64, has_all_registers: bool) -> String {
+        let Limits { recording, budget, .. } = self.limits;
+        if searched < self.limits.to {
+            format!("after icount {}, the two replays were compared only at intervals", grouped(searched))
+        } else if !has_all_registers {
+            format!("control flow and stores were compared after each instruction, but {SOME_REGISTERS}")
+        } else if recording.end - recording.start > *budget {
+            format!(
+                "control flow and stores were compared after each instruction, but registers only after the first {}; a later \
+                 wrong result is missed if it is overwritten before it is stored, unless you raise --budget",
+                grouped(*budget)
+            )
+        } else {
+            "control flow, stores and registers were compared after each instruction, but devices and most system \
+             registers only at the end of each span"
+                .into()
         }
-        (_, Reached::Exited(stderr)) => {
-            differs.push(format!("side B ended: {stderr}"));
-            "wrong kind"
-        }
-        (Reached::Stuck(at), _) => {
-            differs.push(format!("side A stands still at icount {at}, side B goes on"));
-            "wrong icount"
-        }
-        (Reached::Exited(stderr), _) => bail!("QEMU exited while replaying the baseline: {stderr}"),
-    };
-    differs.truncate(LINES_MAX);
-    *replayed += (x.icount - from) + y.icount.saturating_sub(from);
-    let mut all_inputs = inputs.lines.clone();
-    all_inputs.extend(copies.into_iter().take(LINES_MAX));
-    let event = a.span.from.event + a.span.events.partition_point(|event| event.icount < hi) as u64;
-    Ok(Finding {
-        icount: hi,
-        event,
-        pc: parse_pc(&before),
-        hart,
-        instruction,
-        differs,
-        kind: kind.into(),
-        masked: None,
-        replayed_instructions: *replayed,
-        inputs: all_inputs,
+    }
+
+    fn has_trap_at(&self, icount: u64) -> bool {
+        let events = &self.a.span.events;
+        let later = events[events.partition_point(|event| event.icount < icount)..].iter();
+        let mut here = later.take_while(|event| event.icount == icount);
+        here.any(|event| matches!(event.body, Body::Qemu(QemuEvent::Interrupt | QemuEvent::Exception)))
+    }
+}
+
+const EQUAL_BEFORE: &str = "the states are equal before it, but ";
+const SOME_REGISTERS: &str = "one of the builds does not show all registers after each instruction, so a wrong result may have been overwritten";
+
+/// Returns the details of the instruction that `report` blames. It is certainly the first unless there is a caveat.
+fn describe(executed: &Executed, report: &mut Report, caveat: String) -> Explanation {
+    Explanation {
+        is_first: caveat.is_empty(),
+        caveat,
+        bytes: hex::encode(&executed.bytes),
+        operands: operands::list(executed, &report.finding.instruction),
+        device: device::accessed_by(executed, &mut report.baseline),
+        notes: vec![],
+    }
+}
+
+/// Returns the note on the instruction at which the guest has first seen the earlier difference `finding`.
+fn later_sight(finding: &Finding, (later, explanation): Explained) -> Option<String> {
+    let device = explanation.device.map(|device| format!(", which accesses {device}")).unwrap_or_default();
+    (later.icount > finding.icount && later.kind == traces::STATE).then(|| {
+        format!(
+            "the guest first sees the difference at icount {}, in {}{device}",
+            grouped(later.icount),
+            later.instruction
+        )
     })
 }

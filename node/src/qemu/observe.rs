@@ -58,20 +58,6 @@ fn run_job(
     control: &Control,
 ) -> Result<Observed> {
     span.ensure_restorable(build)?;
-    let mut traps = vec![];
-    let mut switches = vec![];
-    for event in &span.events {
-        match event.body {
-            Body::Qemu(QemuEvent::Exception) => traps.push([event.icount, 0]),
-            Body::Qemu(QemuEvent::Interrupt) => traps.push([event.icount, 1]),
-            _ => switches.extend(event.body.next_cpu().map(|_| [traps.len() as u64])),
-        }
-    }
-    let is_input = |event: &&Event| match event.body {
-        Body::Qemu(QemuEvent::Instruction | QemuEvent::Interrupt | QemuEvent::Exception) => false,
-        Body::Qemu(QemuEvent::CharWrite { .. } | QemuEvent::Raw { .. }) => false,
-        _ => matches!(event.body, Body::Async(_) | Body::Qemu(_)) && event.body.next_cpu().is_none(),
-    };
     let spec = span.spec()?;
     let logs_traps = match job.goal {
         Goal::Accesses(_) | Goal::Points(_) | Goal::Loads if !job.follows_calls() => false,
@@ -79,29 +65,8 @@ fn run_job(
         // On these two, not every trap of the replay log enters a handler.
         _ => is_cortex_m(spec) || instruction_set(&span.manifest) == InstructionSet::X86,
     };
-    let position =
-        |range: &EventRange| [range.start, span.events[(range.event - span.from.event) as usize].icount];
-    // Only a plugin that counts the instructions itself needs these, but an untested release may lack any function.
-    let events = match build.has_symbols && build.capabilities().is_tested() {
-        true => vec![],
-        false => span.feed()?.event_ranges().iter().map(position).collect(),
-    };
     let may_read_devices = link.is_some() && !build.has_symbols && !build.is_uploaded;
-    let job = job.encode(&SpanFacts {
-        api_version: api_version(build),
-        is_cortex_m: is_cortex_m(spec),
-        has_riscv_cpu: build.arch.starts_with("riscv"),
-        is_big_endian: BIG_ENDIAN.contains(&build.arch.as_str()),
-        can_translate: can_translate(&span.manifest),
-        is_qemu_7: build.capabilities().has(Quirk::KnownInternals),
-        from: span.from.icount,
-        to: span.to.icount,
-        traps,
-        first_cpu: span.first_cpu(),
-        switches,
-        inputs: span.events.iter().filter(is_input).map(|event| [event.icount]).collect(),
-        events,
-    });
+    let job = job.encode(&span_facts(&span, build)?);
     span.plugin = Some(Plugin::observer(job.into(), logs_traps, link));
     let (verdict, mut replay) = run(&span, build, control).map_err(|error| match load_failure(&error) {
         Some(reason) => {
@@ -136,6 +101,46 @@ fn run_job(
     Ok(Observed { verdict, hits: Some(hits), counts, summary })
 }
 
+/// Returns what Heddle's plugin must know in order to observe `span` on `build`.
+pub(super) fn span_facts(span: &QemuSpan, build: &QemuBuild) -> Result<SpanFacts> {
+    let mut traps = vec![];
+    let mut switches = vec![];
+    for event in &span.events {
+        match event.body {
+            Body::Qemu(QemuEvent::Exception) => traps.push([event.icount, 0]),
+            Body::Qemu(QemuEvent::Interrupt) => traps.push([event.icount, 1]),
+            _ => switches.extend(event.body.next_cpu().map(|_| [traps.len() as u64])),
+        }
+    }
+    let is_input = |event: &&Event| match event.body {
+        Body::Qemu(QemuEvent::Instruction | QemuEvent::Interrupt | QemuEvent::Exception) => false,
+        Body::Qemu(QemuEvent::CharWrite { .. } | QemuEvent::Raw { .. }) => false,
+        _ => matches!(event.body, Body::Async(_) | Body::Qemu(_)) && event.body.next_cpu().is_none(),
+    };
+    let position =
+        |range: &EventRange| [range.start, span.events[(range.event - span.from.event) as usize].icount];
+    // Only a plugin that counts the instructions itself needs these, but an untested release may lack any function.
+    let events = match build.has_symbols && build.capabilities().is_tested() {
+        true => vec![],
+        false => span.feed()?.event_ranges().iter().map(position).collect(),
+    };
+    Ok(SpanFacts {
+        api_version: api_version(build),
+        is_cortex_m: is_cortex_m(span.spec()?),
+        has_riscv_cpu: build.arch.starts_with("riscv"),
+        is_big_endian: BIG_ENDIAN.contains(&build.arch.as_str()),
+        can_translate: can_translate(&span.manifest),
+        is_qemu_7: build.capabilities().has(Quirk::KnownInternals),
+        from: span.from.icount,
+        to: span.to.icount,
+        traps,
+        first_cpu: span.first_cpu(),
+        switches,
+        inputs: span.events.iter().filter(is_input).map(|event| [event.icount]).collect(),
+        events,
+    })
+}
+
 /// Replays `span` with a user's plugin, which `build` must isolate. Returns the verdict, and a file with everything that
 /// QEMU and the plugin have printed to standard error.
 pub(crate) fn run_user_plugin(
@@ -163,7 +168,7 @@ pub(crate) fn run_user_plugin(
 }
 
 /// Returns QEMU's message if `error` means that QEMU has refused a plugin. QEMU may do so after it has opened its log.
-fn load_failure(error: &anyhow::Error) -> Option<String> {
+pub(super) fn load_failure(error: &anyhow::Error) -> Option<String> {
     let text = format!("{error:#}");
     let is_refusal = ["Could not load plugin", "-plugin"].iter().any(|refusal| text.contains(refusal));
     is_refusal.then(|| text.trim_start_matches("QEMU exited during the replay: ").trim().into())

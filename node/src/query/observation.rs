@@ -25,7 +25,12 @@ const LISTED_BYTES_MAX: u64 = 64;
 /// Returns the job that collects the data of `goal` within `window`.
 pub(super) fn job(goal: Goal, window: Window, symbols: &GuestSymbols) -> Job {
     let functions = match goal {
-        Goal::Accesses(_) | Goal::Points(_) | Goal::Traps | Goal::Exceptions | Goal::Handlers => vec![],
+        Goal::Accesses(_)
+        | Goal::Points(_)
+        | Goal::Traps
+        | Goal::Exceptions
+        | Goal::Handlers
+        | Goal::Trace { .. } => vec![],
         Goal::Calls(_) | Goal::Loads | Goal::Races => functions(symbols),
     };
     Job {

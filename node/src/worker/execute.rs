@@ -9,6 +9,7 @@ use crate::error::Inconclusive;
 use crate::query::console;
 use crate::{archive, guest};
 use anyhow::{Context, Result, ensure};
+use heddle_proto::report::Explanation;
 use heddle_proto::verdict::{Overrides, TaskResult};
 use heddle_proto::verification;
 use heddle_proto::wire::{RecordingState, TaskKind};
@@ -17,8 +18,13 @@ use heddle_replay_engine::Snapshot;
 use tokio::sync::OwnedSemaphorePermit;
 
 impl Worker {
-    /// Runs a task to completion and returns its result.
-    pub(super) async fn execute(&self, task: &v1::Task, control: Control) -> Result<TaskResult> {
+    /// Runs a task to completion and returns its result. A comparison also sets `explanation`.
+    pub(super) async fn execute(
+        &self,
+        task: &v1::Task,
+        control: Control,
+        explanation: &mut Option<Explanation>,
+    ) -> Result<TaskResult> {
         check_roles(&task.roles)?;
         let id = RecordingId::from_slice(&task.recording)?;
         match (task.kind.parse()?, TaskBuild::of(task)) {
@@ -58,10 +64,11 @@ impl Worker {
             }
             (TaskKind::Lockstep, _) => {
                 let (recording, _memory) = self.admit(id).await?;
-                let Comparison { finding, replayed_instructions } = recording
+                let Comparison { finding, replayed_instructions, explanation: details } = recording
                     .backend()
                     .compare(&recording, span_request(task)?, task.every_instruction, control)
                     .await?;
+                *explanation = details;
                 Ok(TaskResult::Lockstep { finding, replayed_instructions })
             }
             (TaskKind::Index, _) => {
@@ -134,6 +141,7 @@ fn span_request(task: &v1::Task) -> Result<SpanRequest> {
         bounds: task.span.clone().context("the task has no span")?,
         build: Some(if task.against.is_empty() { &task.build } else { &task.against }.clone()),
         overrides,
+        budget: task.snapshots,
     })
 }
 

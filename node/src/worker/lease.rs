@@ -12,7 +12,7 @@ use anyhow::anyhow;
 use heddle_link::backoff::Backoff;
 use heddle_link::{channel, telemetry};
 use heddle_proto::archive::MAINTAINER;
-use heddle_proto::report::{Conclusion, Judgement};
+use heddle_proto::report::{Conclusion, Explanation, Judgement};
 use heddle_proto::v1;
 use heddle_proto::verdict::TaskResult;
 use std::sync::Arc;
@@ -157,11 +157,15 @@ impl Worker {
             let worker = self.clone();
             let task = task.clone();
             let control = Control { slot: Some(ticket.clone()), ..control.clone() };
-            async move { worker.execute(&task, control).await }
+            async move {
+                let mut explanation = None;
+                (worker.execute(&task, control, &mut explanation).await, explanation)
+            }
         };
         // Spawning confines a panic to this task, which is then reported as failed.
         let result = tokio::spawn(execution.instrument(span)).await;
-        let result = result.unwrap_or_else(|error| Err(anyhow!("internal error on the node: {error}")));
+        let (result, explanation) =
+            result.unwrap_or_else(|error| (Err(anyhow!("internal error on the node: {error}")), None));
         let started = ticket.started_at();
         if !TaskBuild::of(&task).takes_no_slot() {
             self.slots.record_duration(started.elapsed());
@@ -186,8 +190,7 @@ impl Worker {
                 if let TaskResult::Replay(verdict) = &result {
                     self.instructions_replayed.fetch_add(verdict.instructions, Ordering::Relaxed);
                 }
-                report.verdict =
-                    serde_json::to_vec(&result).expect("a task result has only string keys").into();
+                report.verdict = Explanation::encode_result(&result, explanation.as_ref()).into();
             }
             Err(error) => {
                 report.incompatible = error.chain().any(needs_another_build);

@@ -14,8 +14,10 @@ use crate::output::{self, quoted};
 use crate::work::batch;
 use crate::work::locate::{self, Point};
 use anyhow::Result;
-use heddle_coordinator_client::JobSpec;
-use heddle_proto::report::{DivergenceReport, EventLine, HuntResult, Interval, Judgement, WithJudgement};
+use heddle_coordinator_client::{JobSpec, Request};
+use heddle_proto::report::{
+    DivergenceReport, EventLine, Explanation, HuntResult, Interval, Judgement, WithJudgement,
+};
 use heddle_proto::verdict::{Overrides, TaskResult};
 use heddle_proto::wire::JobOutcome;
 use heddle_proto::{Event, Position, v1};
@@ -39,8 +41,13 @@ pub async fn run(cluster: &Cluster, mut command: Hunt, format: Format) -> Result
     }
     let work = |overrides| user_work(JobSpec::Hunt { overrides }, &command.batch.scheduling);
     let against = command.against.as_deref();
+    // The released messages have no field for the budget, but a hunt does not use the one for snapshots.
+    let budget = command.budget.unwrap_or(0);
     if let Some(selector) = &command.batch.selector {
-        let plan = work(Overrides::default()).batch_plan(selector.to_string());
+        let plan = v1::BatchPlan {
+            snapshots: budget,
+            ..work(Overrides::default()).batch_plan(selector.to_string())
+        };
         return batch::run_selected(
             cluster,
             plan,
@@ -61,7 +68,11 @@ pub async fn run(cluster: &Cluster, mut command: Hunt, format: Format) -> Result
         store_symbol_files(cluster, &command.symbols, std::slice::from_ref(&recording)).await?;
     let overrides = store_overrides(cluster, &recording, &command).await?;
     let replaces_builtin_files = recording.manifest.builtin().is_some() && !overrides.is_empty();
-    let request = work(overrides).for_recording(&recording, against);
+    let mut request = work(overrides).for_recording(&recording, against);
+    match &mut request {
+        Request::Job(job) => job.snapshots = budget,
+        Request::Batch(plan, _) => plan.snapshots = budget,
+    }
     let started = Instant::now();
     let job = cluster.run_job(request, command.timeout, format).await;
     let job = job.map_err(|error| super::report_error(error, &command.recording, started, format))?;
@@ -72,7 +83,8 @@ pub async fn run(cluster: &Cluster, mut command: Hunt, format: Format) -> Result
                     built-in machine; upgrade the nodes that `heddle get nodes` lists";
         return Err(coded(INCOMPATIBLE, text));
     }
-    let mut details = Details::default();
+    let explanation = Explanation::from_job(&job, card.hunted.finding.as_ref());
+    let mut details = Details { explanation, ..Details::default() };
     if let Some(interval) = &card.hunted.interval {
         let events = log::read_all(&cluster.store, recording.id()).await?;
         if card.hunted.finding.is_none() && recording.manifest.qemu().is_some() {
@@ -186,8 +198,9 @@ fn events_in(interval: &Interval, log: &[Event]) -> Vec<EventLine> {
     inside.map(line).collect()
 }
 
-/// Formats the `--with` and `--log` options for the command line that repeats the hunt.
+/// Formats `--with`, `--log` and `--budget` for the command line that repeats the hunt.
 fn override_options(command: &Hunt) -> String {
     let with = command.with.iter().map(|argument| format!(" --with {}", quoted(argument)));
-    with.chain(command.log.iter().map(|log| format!(" --log {}", quoted(log)))).collect()
+    let log = command.log.iter().map(|log| format!(" --log {}", quoted(log)));
+    with.chain(log).chain(command.budget.map(|budget| format!(" --budget {budget}"))).collect()
 }

@@ -12,8 +12,8 @@ use heddle_link::caller::Caller;
 use heddle_proto::RecordingId;
 use heddle_proto::finding::{Finding, Occurrence, shell_quote};
 use heddle_proto::query::Hex;
-use heddle_proto::report::Interval;
-use heddle_proto::verdict::{self, Masked, Side};
+use heddle_proto::report::{Explanation, Interval};
+use heddle_proto::verdict::{self, Masked, Side, TaskResult};
 use heddle_proto::wire::{JobKind, JobOutcome};
 use serde::Serialize;
 use std::collections::HashSet;
@@ -35,6 +35,8 @@ pub struct FindingPage {
     occurrences: Vec<(RecordingLink, u64)>,
     noticed: Option<Noticed>,
     origin: Option<Origin>,
+    /// The details of that difference, if the hunt has run on QEMU.
+    explanation: Option<Explanation>,
     /// Whether a second replay diverged in the same way.
     is_reproducible: Option<bool>,
     /// The position at which to start debugging.
@@ -121,6 +123,15 @@ impl From<Interval> for Noticed {
     }
 }
 
+/// Returns the details of a hunt's finding.
+fn explanation_of(hunt: &Job) -> Option<Explanation> {
+    let wanted = hunt_result(hunt)?.finding.as_ref()?;
+    let task = hunt.tasks.iter().find(
+        |task| matches!(&task.result, Some(TaskResult::Lockstep { finding: Some(own), .. }) if own == wanted),
+    );
+    task?.explanation.as_deref().cloned()
+}
+
 impl From<verdict::Finding> for Origin {
     fn from(found: verdict::Finding) -> Origin {
         let (remarks, differences): (Vec<_>, Vec<_>) =
@@ -170,11 +181,13 @@ impl ResultPages {
         let is_wanted = |icount: u64| at.is_none_or(|at| at == icount);
         let diverged = divergences(&job).find(|(_, divergence)| is_wanted(divergence.position.icount));
         let mut hunted = hunt_result(&job).cloned().unwrap_or_default();
+        let mut explanation = explanation_of(&job);
         let mut finding = None;
         if job.kind == JobKind::Replay {
             let (from_icount, divergence) = diverged.ok_or_else(missing)?;
             let hunt = self.jobs.job(&hunt_id(id, from_icount)).await?;
             hunted = hunt.as_ref().and_then(hunt_result).cloned().unwrap_or_default();
+            explanation = hunt.as_ref().and_then(explanation_of);
             hunted.interval = Some(divergence.into());
             finding = self.finding_with(caller, &job, divergence.position.icount).await?;
         }
@@ -205,6 +218,7 @@ impl ResultPages {
             debug: format!("debug {short_id} --at {icount}"),
             hunt: (job.kind == JobKind::Replay && hunted.finding.is_none()).then_some(hunt),
             origin: hunted.finding.map(Origin::from),
+            explanation,
             build: job.recorded_build().into(),
             job: job.id,
             batch: job.batch,

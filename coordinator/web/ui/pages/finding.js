@@ -1,7 +1,7 @@
 // One divergence: the expected and the actual values, the code that produced them, and the commands to go on.
 
 /** @import {Child} from "../dom.js" */
-/** @import {Context, FindingPage, Located, Noticed, Origin, Side} from "../types.js" */
+/** @import {Context, Explanation, FindingPage, Located, Noticed, Origin, Side} from "../types.js" */
 
 import { address } from "../api.js";
 import { backtraceTable, functionName, listing, needsReplayer, sourceLine, withoutSymbols } from "../code.js";
@@ -57,7 +57,7 @@ function render(reply, context) {
     ["Job", h("code", null, reply.job)],
   ]);
   const left = [
-    origin && originCard(origin),
+    origin && originCard(origin, reply.explanation),
     recording.exists && context.session.is_replayer && codeCard(reply, context),
     sourceCard(reply, context),
     noticed && noticedCard(noticed, origin !== null),
@@ -91,8 +91,19 @@ function marked(pieces, other) {
   return h("code.value", null, shown);
 }
 
-/** @param {Origin} origin */
-function originCard({ icount, pc, hart, instruction, differences, masked, inputs, remarks }) {
+/** @param {Explanation} explanation */
+function explained({ is_first, caveat, bytes, operands, device, notes }) {
+  const details = properties([
+    ["Bytes", bytes && h("code", null, bytes.replace(/..(?!$)/g, "$& "))],
+    ["Before", operands.length > 0 && h("code", null, operands.join(" "))],
+    ["Device", device],
+    ["Certainly the first", is_first ? "Yes" : `No: ${caveat}`],
+  ]);
+  return [details, notes.map((text) => note(capitalized(text)))];
+}
+
+/** @type {(origin: Origin, explanation: Explanation | null) => HTMLElement} */
+function originCard({ icount, pc, hart, instruction, differences, masked, inputs, remarks }, explanation) {
   const rows = differences.map(({ name, values }) => [
     h("code", null, name),
     ...(values ? compared(...values) : [h("span.muted", null, "not shown"), h("span.muted", null, "not shown")]),
@@ -102,6 +113,7 @@ function originCard({ icount, pc, hart, instruction, differences, masked, inputs
     `instruction ${grouped(icount)}${hart === null ? "" : ` on hart ${hart}`}`,
     h("p.instruction", null, h("code.muted", null, pc), h("code", null, instruction)),
     rows.length > 0 && table(["State", "Expected.side", "Actual.side"], rows),
+    explanation && explained(explanation),
     masked && note(`The states are equal again after ${counted(masked.to - masked.from, "instruction")}.`),
     remarks.map((remark) =>
       note(capitalized(remark.replace(/side A/g, "the recorded execution").replace(/side B/g, "the replay"))),
