@@ -1,6 +1,6 @@
-//! Makes copies of a distribution's QEMU that look like builds without modules, which export only the plugin API.
+//! Makes copies of a distribution's QEMU that have a bug, or that look like builds without modules.
 //!
-//! A copy cannot load modules. QEMU 7.2 for x86 has a part of TCG in one, so use another target or QEMU 10.
+//! The latter cannot load modules. QEMU 7.2 for x86 has a part of TCG in one, so use another target or QEMU 10.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -47,7 +47,54 @@ pub fn with_local_symbols(installed: impl AsRef<Path>, prefix: impl AsRef<Path>)
     })
 }
 
-fn copy(installed: &Path, prefix: &Path, change: fn(&mut Vec<u8>)) -> PathBuf {
+/// A change to a copy of QEMU. All but the last need an x86-64 host.
+#[derive(Clone, Copy, Debug)]
+pub enum Bug {
+    /// The function does nothing, and returns 0.
+    Skips(&'static str),
+    /// The function crashes.
+    Crashes(&'static str),
+    /// The first function does what the second does.
+    Calls(&'static str, &'static str),
+    /// A string is replaced by another of the same length.
+    Renames(&'static str, &'static str),
+}
+
+/// Like [`stripped`], but the copy is complete and has a bug. A second call replaces the copy.
+pub fn with_bug(installed: impl AsRef<Path>, prefix: impl AsRef<Path>, bug: Bug) -> PathBuf {
+    let prefix = prefix.as_ref();
+    let _missing = std::fs::remove_dir_all(prefix);
+    let program = copy(installed.as_ref(), prefix, |elf| {
+        let (at, bytes) = match bug {
+            Bug::Skips(name) => (function(elf, name), vec![0x31, 0xc0, 0xc3]),
+            Bug::Crashes(name) => (function(elf, name), vec![0x0f, 0x0b]),
+            Bug::Calls(name, other) => {
+                let distance = function(elf, other).wrapping_sub(function(elf, name) + 5) as u32;
+                (function(elf, name), [&[0xe9][..], &distance.to_le_bytes()].concat())
+            }
+            Bug::Renames(old, new) => {
+                let old = [old.as_bytes(), b"\0"].concat();
+                (elf.windows(old.len()).position(|bytes| bytes == old).unwrap(), new.into())
+            }
+        };
+        elf[at..at + bytes.len()].copy_from_slice(&bytes);
+    });
+    symlink(std::fs::read_link(prefix.join("share")).unwrap().with_file_name("lib"), prefix.join("lib"))
+        .unwrap();
+    program
+}
+
+/// Returns the offset of an exported function, which in QEMU's executables equals its address.
+fn function(elf: &[u8], name: &str) -> usize {
+    let symbols = section(elf, SHT_DYNSYM);
+    let names = contents(elf, sections(elf).nth(number::<4>(elf, symbols + 40)).unwrap()).start;
+    let wanted = [name.as_bytes(), b"\0"].concat();
+    let has_name = |symbol: &usize| elf[names + number::<4>(elf, *symbol)..].starts_with(&wanted);
+    let symbol = contents(elf, symbols).step_by(ENTRY_BYTES).find(has_name);
+    number::<8>(elf, symbol.unwrap_or_else(|| panic!("QEMU does not export {name}")) + 8)
+}
+
+fn copy(installed: &Path, prefix: &Path, change: impl FnOnce(&mut Vec<u8>)) -> PathBuf {
     let name = installed.file_name().unwrap();
     let wrapped = installed.with_file_name("root/usr/bin").join(name);
     let original = if wrapped.exists() { &wrapped } else { installed };

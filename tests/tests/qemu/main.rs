@@ -12,6 +12,8 @@ mod devices;
 mod differential;
 mod disk_images;
 mod disks;
+#[cfg(target_arch = "x86_64")]
+mod emulator_bugs;
 mod endings;
 mod everyday_options;
 mod exec;
