@@ -12,6 +12,7 @@ use crate::qemu::install::{cache, modules};
 use anyhow::{Context, Result, bail, ensure};
 use heddle_proto::Hash;
 use heddle_proto::finding::shell_quote;
+use heddle_qemu::capabilities::arch_of_build;
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -29,9 +30,11 @@ pub(crate) fn keep(build: &QemuBuild) -> Result<()> {
     let Some(root) = root().filter(|_| !build.is_uploaded && !is_installed(&build.binary)) else {
         return Ok(());
     };
-    let _lock = cache::lock(&root);
     let program = format!("qemu-system-{}", build.arch);
-    if script(&build.name, &program).is_some() {
+    let has_copy = || script(&build.name, &program).is_some();
+    let lock = (!has_copy()).then(|| cache::lock(&root));
+    // Another recorder may have made the copy while this one waited.
+    if lock.is_none() || has_copy() {
         return Ok(());
     }
     std::fs::create_dir_all(&root)?;
@@ -98,8 +101,15 @@ fn delete_oldest(root: &Path, kept: &Path, bytes_max: u64) -> Result<()> {
         let files = ["bin", "lib"].into_iter().flat_map(|name| entries(&dir.join(name)));
         files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
     };
+    let is_copy = |dir: &std::fs::DirEntry| {
+        let name = dir.file_name();
+        let arch = name.to_str().and_then(arch_of_build);
+        arch.is_some_and(|arch| dir.path().join(format!("qemu-system-{arch}")).is_file())
+    };
     let mut copies = Vec::from_iter(
-        entries(root).filter_map(|dir| Some((dir.metadata().ok()?.modified().ok()?, dir.path()))),
+        entries(root)
+            .filter(is_copy)
+            .filter_map(|dir| Some((dir.metadata().ok()?.modified().ok()?, dir.path()))),
     );
     copies.sort_by(|a, b| b.cmp(a));
     let mut total = bytes(kept);
@@ -120,17 +130,19 @@ mod tests {
     #[test]
     fn deletes_the_least_recently_used_copies() {
         let root = tempfile::tempdir().unwrap();
-        for (age, name) in ["recent", "older", "oldest", "kept"].into_iter().enumerate() {
+        let names = ["qemu-arm-recent", "qemu-arm-older", "qemu-arm-oldest", "qemu-arm-kept", "foreign"];
+        for (age, name) in names.into_iter().enumerate() {
             let dir = root.path().join(name);
             std::fs::create_dir_all(dir.join("bin")).unwrap();
             std::fs::write(dir.join("bin/qemu"), [0; 10]).unwrap();
+            std::fs::write(dir.join("qemu-system-arm"), "").unwrap();
             File::open(dir)
                 .unwrap()
                 .set_modified(SystemTime::now() - Duration::from_secs(age as u64))
                 .unwrap();
         }
-        delete_oldest(root.path(), &root.path().join("kept"), 25).unwrap();
-        let is_left = ["recent", "older", "oldest", "kept"].map(|name| root.path().join(name).exists());
-        assert_eq!(is_left, [true, false, false, true]);
+        delete_oldest(root.path(), &root.path().join("qemu-arm-kept"), 25).unwrap();
+        let is_left = names.map(|name| root.path().join(name).exists());
+        assert_eq!(is_left, [true, false, false, true, true]);
     }
 }
