@@ -109,15 +109,16 @@ pub fn spans(
             snapshot.event < row.committed_events && (start + 1..end).contains(&snapshot.icount)
         })
         .collect();
-    let mut chosen = vec![];
-    for i in 1..count.max(1) as u128 {
-        let ideal = whole * i / count as u128;
-        let best = candidates
-            .iter()
-            .enumerate()
-            .min_by_key(|(_, snapshot)| cost(snapshot.icount, snapshot.event).abs_diff(ideal));
-        chosen.extend(best.map(|(at, _)| at));
-    }
+    let nearest = |part: u128| {
+        let ideal = whole * part / count as u128;
+        let distance = |at: &usize| cost(candidates[*at].icount, candidates[*at].event).abs_diff(ideal);
+        (0..candidates.len()).min_by_key(distance)
+    };
+    // A hunt must be able to start at any snapshot, however close it is to another.
+    let mut chosen: Vec<usize> = match count > candidates.len() {
+        true => (0..candidates.len()).collect(),
+        false => (1..count as u128).filter_map(nearest).collect(),
+    };
     chosen.sort_unstable();
     chosen.dedup();
     // The first span has no start position, because the node looks up where the recording starts.
@@ -203,6 +204,12 @@ mod tests {
             }
             assert_eq!(spans.iter().map(|s| s.instructions).sum::<u64>(), 1000);
         }
+    }
+
+    #[test]
+    fn enough_spans_use_every_snapshot() {
+        let spans = spans(&row(&[1, 2, 3, 990]), None, 5, 0);
+        assert_eq!(Vec::from_iter(spans.iter().map(|span| span.from_icount)), [0, 1, 2, 3, 990]);
     }
 
     #[test]
