@@ -95,8 +95,9 @@ fn choose_icounts(events: &[Event], begin: u64, count: usize, existing: &[u64]) 
             let inside = ideal.saturating_sub(*at as u128 * u128::from(EVENT_COST)) as u64;
             (begin + inside).clamp(from + 1, to - 1)
         };
-        let mut alternatives: Vec<u64> =
-            gaps.iter().skip(first).take(ALTERNATIVES).map(icount_in_gap).collect();
+        // Leave the later snapshots their gaps, because a short recording has few.
+        let spare = gaps.len().saturating_sub(first + count - part as usize).clamp(1, ALTERNATIVES);
+        let mut alternatives: Vec<u64> = gaps.iter().skip(first).take(spare).map(icount_in_gap).collect();
         next = first + alternatives.len();
         // A slow disk request can stay queued during all of those, so also try directly after the next completions.
         let later = gaps.get(next..gap_at(share(part + 1))).unwrap_or_default();
@@ -110,6 +111,14 @@ fn choose_icounts(events: &[Event], begin: u64, count: usize, existing: &[u64]) 
 mod tests {
     use super::*;
     use heddle_proto::{AsyncEvent, Role};
+
+    #[test]
+    fn uses_every_gap_of_a_recording_with_few_events() {
+        let event = |icount| Event { icount, role: Role::Vcpu, body: Body::Qemu(QemuEvent::Interrupt) };
+        let candidates = choose_icounts(&[0, 100, 200, 300].map(event), 0, 15, &[]);
+        let gaps = Vec::from_iter(candidates.iter().filter_map(|icounts| Some(icounts.first()? / 100)));
+        assert_eq!(gaps, [0, 1, 2]);
+    }
 
     #[test]
     fn tries_to_save_after_a_slow_disk_request() {
