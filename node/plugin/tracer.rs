@@ -86,8 +86,8 @@ pub struct Tracer {
     next_icount: u64,
     /// The log offset when the icount was last taken from QEMU.
     log_offset: Option<u64>,
-    /// Whether the guest has had an event or a restart since the last traced instruction.
-    has_synchronized: bool,
+    /// Whether the guest has had an event since the last traced instruction.
+    has_had_event: bool,
     /// The icount of the last traced instruction. The next has the same one only after an exception.
     recorded_icount: Option<u64>,
     output: &'static mut Output,
@@ -111,7 +111,7 @@ pub fn start(qemu: Qemu, window: Window, span: SpanFacts) -> Result<(), &'static
         icount: span.from,
         next_icount: span.from,
         log_offset: None,
-        has_synchronized: true,
+        has_had_event: true,
         recorded_icount: None,
         // SAFETY: the mapping has this size, is never removed, and the node uses it only while the guest is paused.
         output: unsafe { &mut *output.cast() },
@@ -216,7 +216,7 @@ impl Tracer {
             icount += 1;
         }
         let is_restart = !has_event && icount == self.icount && previous.pc == site.pc;
-        self.has_synchronized |= has_event;
+        self.has_had_event |= has_event;
         self.icount = icount;
         self.next_icount = icount + u64::from(!is_faulting);
         !is_restart
@@ -242,7 +242,7 @@ impl Tracer {
             .cpus
             .entry(running())
             .or_insert_with(|| CpuState::new(&self.qemu, self.span.is_cortex_m, registers, output));
-        let has_event = core::mem::take(&mut self.has_synchronized);
+        let has_event = core::mem::take(&mut self.has_had_event);
         if self.recorded_icount.replace(self.icount) == Some(self.icount) && has_event {
             cpu.record_error_code(&self.qemu, registers, output);
         }
@@ -276,10 +276,24 @@ impl Tracer {
                 is_device,
             }));
         }
-        let value = value.unwrap_or(0);
-        self.add_to_hash(value as u64 ^ address.wrapping_mul(MULTIPLIER));
-        if size > 8 {
-            self.add_to_hash((value >> 64) as u64 ^ address.wrapping_add(8).wrapping_mul(MULTIPLIER));
+        self.add_store(address, size as u64, value.unwrap_or(0));
+    }
+
+    /// Adds a term for each byte of a store to the hash. The sum does not depend on how a release divides or orders the stores
+    /// of one instruction.
+    #[inline(always)]
+    fn add_store(&mut self, mut address: u64, mut size: u64, mut value: u128) {
+        while size > 0 {
+            let offset = address % 4;
+            let count = size.min(4 - offset);
+            let mask = (1 << (8 * count)) - 1;
+            // The upper half says which bytes were written, because a zero adds nothing.
+            let word = ((value as u64 & mask) | (0x0101_0101 & mask) << 32) << (8 * offset);
+            let factor = (address / 4 + 1).wrapping_mul(MULTIPLIER).rotate_left(32) | 1;
+            self.output.hash = self.output.hash.wrapping_add(word.wrapping_mul(factor));
+            address = address.wrapping_add(count);
+            size -= count;
+            value >>= 8 * count;
         }
     }
 
