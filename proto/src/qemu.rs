@@ -92,22 +92,37 @@ pub enum QemuEvent {
 pub const BROUGHT: &str = "brought:";
 /// The prefix of the name of a QEMU version.
 pub const BUILD_PREFIX: &str = "qemu-";
+/// The lowest micro number of QEMU's development builds. For example, `10.2.50` is a development build of 11.0, and
+/// `10.2.90` is its first release candidate.
+pub const FIRST_DEVELOPMENT_MICRO: u32 = 50;
 
 /// The advice for a user who lacks the QEMU build of a recording.
 pub const MISSING_BUILD_REMEDY: &str =
     "install that build, or import a file from `heddle export --with-emulator` with --trust-emulator";
 
+/// Returns the architecture and the numbers of the version in the name of a QEMU build.
+fn parse_build(name: &str) -> Option<(&str, Vec<u32>)> {
+    let (name, _hash) = name.strip_prefix(BUILD_PREFIX)?.rsplit_once('-')?;
+    let (arch, version) = name.rsplit_once('-')?;
+    Some((arch, version.split('.').map(str::parse).collect::<Result<_, _>>().ok()?))
+}
+
+/// Returns whether two installed or uploaded QEMU builds differ in more than bug fixes. A recording must then be adapted to
+/// replay on the other build. A development version, such as 10.0.50, does not belong to the release that it follows.
+pub fn is_other_release(recorded: &str, candidate: &str) -> bool {
+    let release = |name: &str| match parse_build(name.trim_start_matches(BROUGHT))?.1[..] {
+        [major, minor, micro, ..] => Some((major, minor, micro >= FIRST_DEVELOPMENT_MICRO)),
+        _ => None,
+    };
+    release(recorded).zip(release(candidate)).is_some_and(|(recorded, candidate)| recorded != candidate)
+}
+
 /// Returns the build among `names` that may substitute for the QEMU build `wanted`: the one with the same architecture
 /// and the nearest version. Of several equally near builds, returns the first.
 pub fn closest_build<'a>(wanted: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    fn parse(name: &str) -> Option<(&str, Vec<u32>)> {
-        let (name, _hash) = name.strip_prefix(BUILD_PREFIX)?.rsplit_once('-')?;
-        let (arch, version) = name.rsplit_once('-')?;
-        Some((arch, version.split('.').map(str::parse).collect::<Result<_, _>>().ok()?))
-    }
-    let (wanted_arch, wanted_version) = parse(wanted)?;
+    let (wanted_arch, wanted_version) = parse_build(wanted)?;
     let with_distance = names.into_iter().filter_map(|name| {
-        let (_, version) = parse(name).filter(|(arch, _)| *arch == wanted_arch)?;
+        let (_, version) = parse_build(name).filter(|(arch, _)| *arch == wanted_arch)?;
         let number = |parts: &[u32]| parts.iter().take(3).fold(0, |sum, part| sum * 1000 + u64::from(*part));
         let shared_parts = version.iter().zip(&wanted_version).take_while(|(a, b)| a == b).count();
         Some((name, (std::cmp::Reverse(shared_parts), number(&version).abs_diff(number(&wanted_version)))))

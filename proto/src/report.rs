@@ -17,9 +17,6 @@ use std::collections::BTreeMap;
 /// The error message of a cancelled job. Clients compare against this text, so it must not change.
 pub const CANCELLED: &str = "it was cancelled";
 
-/// The default number of instructions after each of which a hunt on QEMU compares the registers.
-pub const DEFAULT_HUNT_BUDGET: u32 = 2_000_000;
-
 /// The details of a job's outcome, which `JobRow.result` holds as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
@@ -198,7 +195,8 @@ impl From<&v1::TaskRow> for SpanReport {
     }
 }
 
-fn verdict_of(task: &v1::TaskRow) -> Option<Verdict> {
+/// Returns the verdict of a task that has replayed a span.
+pub fn verdict_of(task: &v1::TaskRow) -> Option<Verdict> {
     match serde_json::from_slice(&task.verdict).ok()? {
         TaskResult::Replay(verdict) => Some(verdict),
         TaskResult::Lockstep { .. }
@@ -206,6 +204,32 @@ fn verdict_of(task: &v1::TaskRow) -> Option<Verdict> {
         | TaskResult::Recorded(_)
         | TaskResult::Archived(_) => None,
     }
+}
+
+/// Returns the number of instructions that the spans with these `verdicts` have compared with their recording.
+///
+/// A span counts in full if it matched or reached the comparison of its final state. Any other span counts up to its last
+/// good event. An instruction that several spans have replayed counts once.
+pub fn compared_instructions<'a>(verdicts: impl IntoIterator<Item = &'a Verdict>) -> u64 {
+    let range = |verdict: &Verdict| match verdict.divergence() {
+        Some(found) if found.kind != DivergenceKind::State => (verdict.from.icount, found.last_good.icount),
+        _ => (verdict.from.icount, verdict.to.icount),
+    };
+    let mut ranges = Vec::from_iter(verdicts.into_iter().map(range));
+    ranges.sort_unstable();
+    let mut counted_to = 0;
+    let mut sum = 0;
+    for (from, to) in ranges {
+        sum += to.saturating_sub(from.max(counted_to));
+        counted_to = counted_to.max(to);
+    }
+    sum
+}
+
+/// Formats the share of `total` instructions that was `compared`. It is rounded down, so that 100% means all.
+pub fn compared_share(compared: u64, total: u64) -> String {
+    let tenths = u128::from(compared.min(total)) * 1000 / u128::from(total.max(1));
+    format!("{}.{}% of the instructions were compared", tenths / 10, tenths % 10)
 }
 
 impl From<&Outcome> for JobOutcome {

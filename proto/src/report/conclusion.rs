@@ -17,6 +17,10 @@ use std::fmt;
 
 /// The start of the reason of a replay that is inconclusive because no node has a suitable emulator.
 const MISSING_EMULATOR: &str = "missing emulator: ";
+/// The start of the reason why a span cannot replay on another release of QEMU.
+const UNADAPTABLE: &str = "cannot adapt the recording to this release of QEMU: ";
+/// The start of the remark on a divergence that another span has a different judgement.
+const OTHER_SPAN: &str = "another span is ";
 
 /// The verdict on a replay or hunt. It is finer than the [`JobOutcome`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -65,6 +69,27 @@ impl Judgement {
         Judgement::new(Conclusion::Inconclusive, format!("{MISSING_EMULATOR}{reason}"))
     }
 
+    /// Creates the judgement on a span that Heddle cannot adapt to another release of QEMU.
+    pub fn unadaptable(reason: &str) -> Judgement {
+        Judgement::new(Conclusion::Inconclusive, format!("{UNADAPTABLE}{reason}"))
+    }
+
+    /// Appends `remark` to the reason.
+    pub fn with_remark(self, remark: &str) -> Judgement {
+        let reason = self.reason.map_or_else(|| remark.into(), |reason| format!("{reason}; {remark}"));
+        Judgement::new(self.conclusion, reason)
+    }
+
+    /// Appends the judgement on another span of the same replay to the reason.
+    pub fn with_other_span(self, other: &Judgement) -> Judgement {
+        self.with_remark(&format!("{OTHER_SPAN}{other}"))
+    }
+
+    /// Returns the judgement that [`Judgement::with_other_span`] has appended, followed by any later remarks.
+    pub fn other_span(&self) -> Option<Judgement> {
+        Judgement::from_error(self.reason.as_ref()?.split_once(OTHER_SPAN)?.1, false)
+    }
+
     /// Ends the reason with what one of `verdicts` did not enforce, and for a match with what one did not compare.
     pub fn with_caveats(self, verdicts: &[Verdict]) -> Judgement {
         let is_match = self.conclusion == Conclusion::Match;
@@ -99,6 +124,21 @@ impl Judgement {
     pub fn is_missing_emulator(&self) -> bool {
         self.conclusion == Conclusion::Inconclusive
             && self.reason.as_ref().is_some_and(|reason| reason.starts_with(MISSING_EMULATOR))
+    }
+
+    /// Returns whether the replay is inconclusive because a span is [unadaptable](Judgement::unadaptable).
+    pub fn is_unadaptable(&self) -> bool {
+        self.conclusion == Conclusion::Inconclusive
+            && self.reason.as_ref().is_some_and(|reason| reason.contains(UNADAPTABLE))
+    }
+
+    /// Returns whether only another emulator could give a verdict, so that it is useless to try again.
+    pub fn needs_other_emulator(&self) -> bool {
+        match self.conclusion {
+            Conclusion::Unreplayable => true,
+            Conclusion::Inconclusive => self.is_missing_emulator() || self.is_unadaptable(),
+            Conclusion::Match | Conclusion::Diverged => false,
+        }
     }
 
     /// Decodes the error of a failed task or job. Returns `None` for an error that implies no verdict, such as a

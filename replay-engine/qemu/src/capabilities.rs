@@ -95,6 +95,16 @@ impl<'a> Capabilities<'a> {
         self.find(|quirk| if let Quirk::PluginApi(number) = quirk { Some(number) } else { None }).unwrap_or(1)
     }
 
+    pub(crate) fn arch(&self) -> &'a str {
+        self.arch
+    }
+
+    /// Returns the devices whose saved state this QEMU cannot load from some earlier release.
+    pub(crate) fn changed_sections(&self) -> impl Iterator<Item = &'static str> {
+        self.quirks()
+            .filter_map(|quirk| if let Quirk::ChangedSection(name) = quirk { Some(name) } else { None })
+    }
+
     /// Returns the format of the log, if the version names it or belongs to a known release.
     pub fn dialect(&self) -> Option<Dialect> {
         let known = self.find(|quirk| if let Quirk::Log(dialect) = quirk { Some(dialect) } else { None });

@@ -2,6 +2,7 @@
 //!
 //! This crate does no I/O. The node crate manages QEMU's processes and files.
 
+pub mod adaptation;
 pub mod capabilities;
 pub mod command;
 pub mod feed;

@@ -22,6 +22,8 @@ const OVERDUE: i64 = 50_000_000;
 const REPLAY: &[u8] = b"\x06replay\0\0\0\0";
 /// An upper bound for the size of the `replay` section.
 const REPLAY_BYTES_MAX: usize = 256;
+/// The size of the clocks and the instruction counts with which the `replay` section starts.
+const REPLAY_COUNTS_BYTES: usize = 28;
 /// The name and instance of the vAPIC device's section. Recordings omit this device, because it can deadlock
 /// a replay from a snapshot.
 const VAPIC: &[u8] = b"\x0bkvm-tpr-opt\0\0\0\0";
@@ -123,6 +125,22 @@ pub fn hold_timers(sections: &mut Vec<u8>) -> Option<()> {
     let end = sections.len() - 1;
     sections.splice(end..end, last);
     Some(())
+}
+
+/// Converts the `replay` section among `sections` from version 2 to 3, which adds a count of events and has a shorter flag.
+pub(crate) fn add_event_count(sections: &mut Vec<u8>) -> Option<()> {
+    let version = find(sections, &[REPLAY, &[0, 0, 0, 2]].concat())? + REPLAY.len() + 3;
+    let at = version + 1 + REPLAY_COUNTS_BYTES;
+    let (kind, is_unread) = sections.get(at..at + 8)?.split_at(4);
+    let fields = [&[0; 4], kind, &is_unread[3..]].concat();
+    sections.splice(at..at + 8, fields);
+    sections[version] = 3;
+    Some(())
+}
+
+/// Removes the section of the first device called `name` from `sections`.
+pub(crate) fn remove_device(sections: &mut Vec<u8>, name: &str) {
+    remove(sections, HEAD, &[&[name.len() as u8], name.as_bytes(), &[0; 4]].concat());
 }
 
 /// Returns whether a `replay` section comes just before the timer section, which is where QEMU registers it.

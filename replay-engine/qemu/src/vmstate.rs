@@ -17,6 +17,7 @@
 //! pages and the other sections.
 
 mod assemble;
+mod described;
 mod description;
 mod dispatch_count;
 mod loading;
@@ -25,7 +26,6 @@ mod undescribed;
 pub use assemble::{WithoutRam, assemble};
 use description::{Description, description, page_size};
 use heddle_proto::Hash;
-use serde_json::Value;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -131,11 +131,21 @@ pub struct VmState<'a> {
     tables: BTreeMap<String, Table>,
 }
 
+/// The way in which paths name the elements of an array.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Naming {
+    /// As the state describes them. Digests and accepted findings contain these paths.
+    Described,
+    /// By their index, which some releases of QEMU omit from the description.
+    Indexed,
+}
+
 struct Reader<'a> {
     bytes: &'a [u8],
     at: usize,
     /// The total size of the field names visited so far.
     names: usize,
+    naming: Naming,
 }
 
 impl<'a> Reader<'a> {
@@ -186,7 +196,12 @@ impl<'a> Reader<'a> {
 impl<'a> VmState<'a> {
     /// Parses the VM state in `bytes`.
     pub fn parse(bytes: &'a [u8]) -> Result<VmState<'a>, VmStateError> {
-        let mut r = Reader { bytes, at: 0, names: 0 };
+        VmState::parse_with(bytes, Naming::Described)
+    }
+
+    /// Like [`VmState::parse`], with the given paths for the elements of arrays.
+    pub fn parse_with(bytes: &'a [u8], naming: Naming) -> Result<VmState<'a>, VmStateError> {
+        let mut r = Reader { bytes, at: 0, names: 0, naming };
         if r.take(8)? != MAGIC {
             r.at = 0;
             return r.error("expected the magic number QEVM and version 3");
@@ -352,79 +367,6 @@ impl<'a> VmState<'a> {
             None => to.fill(0),
         }
         true
-    }
-
-    /// Reads a device's fields according to the JSON description. If the description is missing or does not
-    /// match the data, all the data becomes a single field. For example, in QEMU versions before 10, the
-    /// `s390_css` device wrongly describes its 256 pointers as having the same size.
-    fn device(
-        &mut self,
-        r: &mut Reader<'a>,
-        name: &str,
-        instance: u32,
-        id: u32,
-        description: Option<&Value>,
-    ) -> Result<(), VmStateError> {
-        let path = format!("{name}.{instance}#");
-        if let Some(description) = description {
-            let from = r.at;
-            let walked = self.walk(r, &path, description);
-            let end = r.at;
-            if walked.is_ok() && r.consume_footer(id) {
-                r.at = end;
-                return Ok(());
-            }
-            self.fields.retain(|field, _| !field.starts_with(&path));
-            r.at = from;
-        }
-        self.undescribed(r, name, instance, id)
-    }
-
-    fn walk(&mut self, r: &mut Reader<'a>, path: &str, device: &Value) -> Result<(), VmStateError> {
-        for field in device["fields"].as_array().into_iter().flatten() {
-            let name = field["name"].as_str().unwrap_or_default();
-            let count = field["array_len"].as_u64().unwrap_or(1);
-            let base = match field["index"].as_u64() {
-                Some(index) => format!("{path}{name}[{index}]"),
-                None => format!("{path}{name}"),
-            };
-            if count > FIELDS_MAX as u64 || self.fields.len() > FIELDS_MAX {
-                return r.error("the state has too many fields");
-            }
-            r.visit(&base)?;
-            for i in 0..count {
-                let path = if count > 1 { format!("{base}[{i}]") } else { base.clone() };
-                r.visit(&path)?;
-                match field.get("struct") {
-                    Some(inner) => self.walk(r, &format!("{path}/"), inner)?,
-                    None => {
-                        let size = field["size"].as_u64().unwrap_or(0) as usize;
-                        let from = r.at;
-                        r.take(size)?;
-                        self.fields.insert(path, from..r.at);
-                    }
-                }
-            }
-        }
-        self.subsections(r, path, device)
-    }
-
-    fn subsections(
-        &mut self,
-        r: &mut Reader<'a>,
-        path: &str,
-        description: &Value,
-    ) -> Result<(), VmStateError> {
-        for sub in description["subsections"].as_array().into_iter().flatten() {
-            let expected = sub["vmsd_name"].as_str().unwrap_or_default();
-            if r.u8()? != 0x05 || r.name()? != expected {
-                return r.error(format!("subsection {expected} of {path} is missing"));
-            }
-            r.u32()?;
-            let name = expected.rsplit('/').next().unwrap_or(expected);
-            self.walk(r, &format!("{path}{name}/"), sub)?;
-        }
-        Ok(())
     }
 
     /// Returns the contents of a page, or `None` if the page is all zeros or does not exist.

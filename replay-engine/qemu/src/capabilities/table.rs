@@ -14,6 +14,18 @@ pub enum Quirk {
     OldLog,
     /// Heddle has been tried with this release. Any other must pass more checks on its first use.
     Tested,
+    /// The log starts with a read of the host's clock, from which the real-time clock starts.
+    LogsStartTime,
+    /// A timer that is set when it is already due fires without a checkpoint in the log.
+    FiresDueTimersAtOnce,
+    /// Setting a timer can start a clock warp, also on the vCPU thread.
+    WarpsWhenSettingTimers,
+    /// The `replay` section of a state has version 3, which counts the events.
+    CountsEvents,
+    /// The section of this device has changed, and QEMU refuses the earlier form.
+    ChangedSection(&'static str),
+    /// QEMU puts a device tree into RAM, and each release generates another one.
+    GeneratesDeviceTree,
 
     /// virtio-net sends its packets at moments that the log omits, unless it has `tx=timer`.
     UnloggedTransmit,
@@ -136,6 +148,14 @@ pub(super) const ROWS: &[Row] = &[
     (Tested, only((8, 2)), "*", "*"),
     (Tested, only((10, 0)), "*", "*"),
     (Tested, only((11, 1)), "*", "*"),
+    // Differences between releases.
+    (LogsStartTime, before((8, 1)), "*", "*"),
+    (FiresDueTimersAtOnce, since((11, 0)), "*", "*"),
+    (WarpsWhenSettingTimers, before((10, 0)), "*", "*"),
+    (CountsEvents, since((9, 0)), "*", "*"),
+    (ChangedSection("lan9118"), since((10, 0)), "*", "*"),
+    (GeneratesDeviceTree, ALL, ARM, "virt* sbsa* xlnx-versal*"),
+    (GeneratesDeviceTree, ALL, "riscv* loongarch64", "virt* spike sifive_u"),
     // Devices and options.
     (UnloggedTransmit, before((9, 1)), "*", "*"),
     (AnnouncesAfterLoading, since((11, 0)), "*", "*"),

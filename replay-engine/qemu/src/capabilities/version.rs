@@ -1,13 +1,11 @@
 //! Parses and compares QEMU's version numbers.
 
+use heddle_proto::qemu::FIRST_DEVELOPMENT_MICRO;
 use std::ops::Range;
 
 /// The major and minor number of a release.
 pub(super) type Release = (u32, u32);
 
-/// The lowest micro number of QEMU's development builds. For example, `10.2.50` is a development build of 11.0, and
-/// `10.2.90` is its first release candidate.
-const FIRST_DEVELOPMENT_MICRO: u32 = 50;
 /// The minor number of the last release of a year.
 const LAST_MINOR: u32 = 2;
 /// The text before the number of the log's format, as in `11.1.50+log.e0200e`.
@@ -38,11 +36,6 @@ impl Version {
     /// Appends the number in a log's header to the version `text`.
     pub fn with_log(text: &str, number: u32) -> String {
         format!("{text}{LOG}{number:x}")
-    }
-
-    /// Returns whether the two differ at most in bug fixes.
-    pub fn is_same_series(self, other: Version) -> bool {
-        (self.release, self.is_development) == (other.release, other.is_development)
     }
 
     pub(super) fn is_development(self) -> bool {

@@ -2,6 +2,7 @@
 //! equals the saved one.
 
 use super::{VmState, VmStateError, WithoutRam, assemble};
+use crate::adaptation::fields::{REGISTER_COUNT, ResetStates};
 use crate::capabilities::{Capabilities, Quirk};
 use memchr::memmem::find;
 
@@ -14,8 +15,37 @@ const SEGMENTS: &str = "cpu.0#slb/";
 /// The field with the s390x storage keys, and its value while the guest has not used any keys.
 const KEYS: &str = "s390-skeys.0#data";
 const NO_KEYS: u64 = 1;
+/// The size of the number and the value of one of Arm's system registers.
+const SYSTEM_REGISTER_BYTES: u64 = 16;
 
 impl WithoutRam {
+    /// Returns the sections with the system registers of each Arm CPU as another release lists them.
+    pub fn with_system_registers(mut self, reset: &ResetStates) -> Result<WithoutRam, VmStateError> {
+        let mut stream = vec![];
+        assemble(&mut stream, &self, &[], |_, _| None)?;
+        let state = VmState::parse(&stream)?;
+        let fields = state.covered().map(|(path, bytes)| (path.into(), bytes.into())).collect();
+        self.rest.clear();
+        for section in &state.rest {
+            let mut bytes = stream[section.clone()].to_vec();
+            let count = state
+                .fields
+                .iter()
+                .find(|(path, at)| section.contains(&at.start) && path.ends_with(REGISTER_COUNT));
+            if let Some((path, at)) = count
+                && let Some(lists) =
+                    reset.encode_system_registers(&fields, path.trim_end_matches(REGISTER_COUNT))
+            {
+                let lists_bytes =
+                    state.number(path).unwrap_or(0).saturating_mul(SYSTEM_REGISTER_BYTES) as usize;
+                let end = at.end.saturating_add(lists_bytes).min(section.end);
+                bytes.splice(at.start - section.start..end - section.start, lists);
+            }
+            self.rest.extend(bytes);
+        }
+        Ok(self)
+    }
+
     /// Returns the sections adjusted for loading into `qemu`.
     pub fn for_loading(mut self, qemu: Capabilities) -> Result<WithoutRam, VmStateError> {
         // Only PowerPC and s390x states need adjusting, so avoid parsing the others.

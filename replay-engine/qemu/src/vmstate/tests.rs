@@ -4,6 +4,7 @@ use super::assemble::put_name;
 use super::*;
 use crate::capabilities::Capabilities;
 use proptest::prelude::*;
+use serde_json::Value;
 
 /// Builds a state with two RAM blocks and one device, in QEMU's format.
 fn state(timer: u64, offset: u64) -> Vec<u8> {
@@ -39,6 +40,53 @@ fn state(timer: u64, offset: u64) -> Vec<u8> {
     let mut out = vec![];
     assemble(&mut out, &parts, &ram, |block, index| (block == 0 && index == 2).then_some(&page[..])).unwrap();
     out
+}
+
+fn with_list_described_as(entries: impl IntoIterator<Item = Value>) -> Vec<u8> {
+    let mut parts = VmState::parse(&state(5, 77)).unwrap().without_ram();
+    let mut json: Value = serde_json::from_slice(&parts.description[5..]).unwrap();
+    json["devices"][0]["fields"].as_array_mut().unwrap().splice(2.., entries);
+    let json = json.to_string();
+    parts.description = [&[6][..], &(json.len() as u32).to_be_bytes(), json.as_bytes()].concat();
+    let mut bytes = vec![];
+    assemble(&mut bytes, &parts, &[], |_, _| None).unwrap();
+    bytes
+}
+
+/// QEMU 7.2 gives each element of such an array an index, 10.0 all but the last, and 11.1 none.
+#[test]
+fn keeps_every_element_of_an_array_that_is_described_one_by_one() {
+    for (indexed, described) in
+        [(3, ["[0]", "[1]", "[2]"]), (2, ["[0]", "[1]", ""]), (0, ["[0:]", "[1:]", ""])]
+    {
+        let element = |index: usize| serde_json::json!({ "name": "list", "size": 1, "index": (index < indexed).then_some(index) });
+        let bytes = with_list_described_as((0..3).map(element));
+        let parsed = VmState::parse(&bytes).unwrap();
+        assert_eq!(
+            described.map(|index| parsed.number(&format!("timer.0#list{index}"))),
+            [1, 2, 3].map(Some)
+        );
+        let parsed = VmState::parse_with(&bytes, Naming::Indexed).unwrap();
+        assert_eq!(
+            [0, 1, 2].map(|index| parsed.number(&format!("timer.0#list[{index}]"))),
+            [1, 2, 3].map(Some)
+        );
+        assert_eq!(parsed.leaves(), VmState::parse(&state(5, 77)).unwrap().leaves());
+    }
+}
+
+/// QEMU 10.0 describes the pointers of `s390_css` like this, and released digests contain these paths.
+#[test]
+fn entries_of_different_shapes_keep_their_described_paths() {
+    let bytes = with_list_described_as([
+        serde_json::json!({ "name": "list", "size": 1, "array_len": 2 }),
+        serde_json::json!({ "name": "list", "size": 1, "struct": { "fields": [{ "name": "id", "size": 1 }] } }),
+    ]);
+    let parsed = VmState::parse(&bytes).unwrap();
+    assert_eq!(
+        ["[0]", "[1]", "/id"].map(|end| parsed.number(&format!("timer.0#list{end}"))),
+        [1, 2, 3].map(Some)
+    );
 }
 
 /// Old ARM CPUs have 1 KiB pages, and Alpha and OpenRISC have 8 KiB pages. ARM also writes its page size
