@@ -5,6 +5,7 @@
 
 mod builtin;
 mod context;
+mod other_release;
 mod own_output;
 mod qemu;
 mod rerun;

@@ -49,8 +49,12 @@ pub(crate) async fn or_from_power_on<T, F: Future<Output = Result<T>>>(
         }
         result => return result,
     }
-    run(v1::SpanBounds { snapshot_root: Default::default(), from_icount: 0, from_event: 0, ..bounds.clone() })
-        .await
+    run(from_power_on(bounds)).await
+}
+
+/// Returns bounds that have the same end as `bounds`, but start at power-on.
+pub(crate) fn from_power_on(bounds: &v1::SpanBounds) -> v1::SpanBounds {
+    v1::SpanBounds { snapshot_root: Default::default(), from_icount: 0, from_event: 0, ..bounds.clone() }
 }
 
 /// Makes `bounds` end at `snapshot`.

@@ -79,11 +79,18 @@ pub async fn run(
     }
 
     let job = &task.job;
+    let against =
+        Some(task.against.as_str()).filter(|name| !name.is_empty() && *name != source.manifest.build);
+    ensure!(
+        against.is_none() || source.manifest.qemu().is_some(),
+        "only a guest of QEMU can run on another emulator"
+    );
     let runner = Runner {
         source,
         original: original.as_ref(),
         plan: &plan,
         options,
+        against,
         job,
         number,
         screens,
@@ -94,7 +101,9 @@ pub async fn run(
     let seconds = started.elapsed().as_secs_f64();
     let (failure, mut details) = conclude(&runner, &masks, &mut run).await;
     let manifest = &source.manifest;
-    if let Some(build) = source.qemu_for_rerun().await {
+    if let Some(name) = against {
+        details.notes.push(candidate_note(name));
+    } else if let Some(build) = source.qemu_for_rerun().await {
         if !build.has_name(&manifest.build) {
             details.notes.push(substitute_remark(&manifest.build, &build.name));
         }
@@ -147,6 +156,11 @@ pub async fn run(
         details.attach_to(&mut recorded);
     }
     Ok(recorded)
+}
+
+/// Returns the note on a rerun whose guest ran on the build `name`, because the user asked for that.
+pub fn candidate_note(name: &str) -> String {
+    format!("ran on {name}")
 }
 
 /// Fails if the console output of `source` is not available, or has failed this check before.

@@ -6,19 +6,24 @@
 //! The wrong thread holds QEMU's locks, so it cannot be made to wait. The tap hides the checkpoint from it instead. QEMU
 //! reads the kind of the next event ahead, and the tap sets that copy for each thread that takes the locks. The node lists
 //! each checkpoint's thread in the ring file's table of *pins*.
+//!
+//! A log of an earlier release may have checkpoints for timers that this QEMU fires without one. The tap passes such a
+//! checkpoint itself. If a timer is merely late, the replay then stalls at that timer's interrupt or checkpoint.
 
 use super::exported::symbol;
-use super::internals::{Opaque, REPLAY_STATE, REPLAY_STATE_WORDS};
+use super::internals::{Log, Opaque, REPLAY_STATE, REPLAY_STATE_WORDS};
 use super::layout::{PAGE, PINNED_TO_IOTHREAD, UNPINNED};
 use super::main_lock::{self, MAIN_LOCK};
 use super::runtime::SetOnce;
-use super::{AT, IOTHREAD, RING, header, is_following, is_recording, peek, sleep, thread};
+use super::{AT, IOTHREAD, RING, getenv, header, is_following, is_recording, peek, sleep, thread};
 use core::ffi::{c_char, c_int};
 use core::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, Ordering};
 
 /// The kind that a thread sees in place of another thread's checkpoint. It is `CHECKPOINT_INIT`, which nothing asks for once
 /// the machine exists. It must be a checkpoint, because only then does the main loop wake an idle vCPU thread.
 const HIDDEN: c_int = 0x25;
+/// `CHECKPOINT_CLOCK_VIRTUAL`.
+const TIMER: c_int = 0x22;
 /// The number of turns after which a checkpoint that its thread does not ask for is shown to both threads. The replay has
 /// diverged by then, and the node can report a wrong role instead of a stall.
 const TURNS_MAX: u32 = 64;
@@ -27,6 +32,8 @@ const TURNS_MAX: u32 = 64;
 static NEXT_KIND: SetOnce<&AtomicI32> = SetOnce::new();
 /// The number of times that the next checkpoint's thread has taken the locks while the guest was running.
 static TURNS: AtomicU32 = AtomicU32::new(0);
+/// Whether the log may have checkpoints for timers that this QEMU fires without one.
+static SKIPS_TIMERS: AtomicBool = AtomicBool::new(false);
 
 /// Handles a seek in the log. The first one comes before QEMU reads an event or starts the vCPU thread.
 pub fn log_moved() {
@@ -43,6 +50,8 @@ fn start() -> Option<()> {
     let state: &[AtomicI32; REPLAY_STATE_WORDS] = unsafe { symbol(REPLAY_STATE)? };
     let mut unset = state.iter().filter(|word| word.load(Ordering::Relaxed) == -1);
     let next_kind = unset.next().filter(|_| unset.next().is_none())?;
+    // SAFETY: the name is NUL-terminated.
+    SKIPS_TIMERS.store(!unsafe { getenv(c"HEDDLE_TAP_SKIPS_TIMERS".as_ptr()) }.is_null(), Ordering::Relaxed);
     main_lock::replace(lock)?;
     NEXT_KIND.set(next_kind)?;
     header()?.enforces_roles.store(1, Ordering::Release);
@@ -74,6 +83,15 @@ unsafe extern "C" fn lock(mutex: Opaque, file: *const c_char, line: c_int) {
         let turns = TURNS.load(Ordering::Relaxed).saturating_add((is_own && (qemu.is_running)()).into());
         TURNS.store(turns, Ordering::Relaxed);
         next_kind.store(if is_own || turns > TURNS_MAX { kind } else { HIDDEN }, Ordering::Relaxed);
+        if is_own
+            && turns >= TURNS_MAX
+            && kind == TIMER
+            && SKIPS_TIMERS.load(Ordering::Relaxed)
+            && let Some(log) = Log::get()
+        {
+            // SAFETY: this thread holds the replay lock.
+            unsafe { (log.replay_finish_event)() };
+        }
     }
 }
 

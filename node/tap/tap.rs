@@ -218,6 +218,7 @@ mod exported;
 mod final_state;
 mod heap;
 mod idle;
+mod initial_ram;
 mod input;
 mod internals;
 // Only the node uses some of the variants.
@@ -416,6 +417,7 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     directory::prepare();
     chardev::register_at_start();
     loaded_timers::remove_at_resume();
+    initial_ram::replace_at_start();
     devices::take_over_at_start();
     logged_commands::prepare();
     entropy::ignore_resumes();

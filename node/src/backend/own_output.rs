@@ -10,8 +10,8 @@ use crate::qemu::replay::replay_and_keep;
 use crate::qemu::span::QemuSpan;
 use crate::qemu::span::ending::{Ending, Produced};
 use anyhow::Result;
+use heddle_proto::qemu::is_other_release;
 use heddle_proto::verdict::TaskResult;
-use heddle_qemu::capabilities::Version;
 
 impl Recording {
     /// Replays `span` on the recording's own emulator. Returns `None` if the recording holds its output, or if that emulator
@@ -31,8 +31,7 @@ impl Recording {
             Err(error) if !error.is::<Unsupported>() => return Err(error),
             _ => return Ok(None),
         };
-        let is_same_series =
-            Version::parse(&build.version).is_same_series(Version::parse(&candidate.version));
+        let is_other_release = is_other_release(&build.name, &candidate.name);
         let mut span = span.clone();
         span.include_any_ending();
         let control = control.for_side_replay();
@@ -40,8 +39,8 @@ impl Recording {
             move || replay_and_keep(&span, &build, &control).map(|(replayed, own, _)| (replayed.result, own));
         match tokio::task::spawn_blocking(replay).await? {
             Ok((TaskResult::Replay(verdict), mut own)) => {
-                // Another series puts other tables into RAM, which must not fail a recording that has always matched on it.
-                own.state.iter_mut().filter(|_| !is_same_series).for_each(String::clear);
+                // Another release puts other tables into RAM, which must not fail a recording that has always matched on it.
+                own.state.iter_mut().filter(|_| is_other_release).for_each(String::clear);
                 Ok(verdict.is_match().then_some(own))
             }
             Err(error) if super::substitute::is_transient(&error) => Err(error),

@@ -3,6 +3,7 @@
 //! A task waits for one of the node's execution slots before it fetches the part of the recording to replay.
 //! In traces, the time for fetching therefore counts as part of the task's `run` span.
 
+use super::other_release::or_unadaptable;
 use super::{Backend, Comparison, Recording, Rerun, SpanRequest, TaskContext, rerun};
 use crate::bounds::bounds_before;
 use crate::bounds::or_from_power_on;
@@ -30,8 +31,7 @@ use crate::qemu::{debug, index, observe, record, replay, stop, timeline};
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::telemetry::part_of_trace;
 use heddle_proto::clock::GuestClock;
-use heddle_proto::qemu::{MISSING_BUILD_REMEDY, QemuSpec};
-use heddle_proto::report::DEFAULT_HUNT_BUDGET;
+use heddle_proto::qemu::{MISSING_BUILD_REMEDY, QemuSpec, is_other_release};
 use heddle_proto::v1::SpanBounds;
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{Hash, RecordingId, Verdict};
@@ -44,6 +44,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::task::spawn_blocking;
 use tracing::{Instrument, info_span};
+
+/// The default number of instructions after each of which a hunt compares the registers.
+const DEFAULT_HUNT_BUDGET: u32 = 2_000_000;
 
 pub(super) struct QemuBackend;
 
@@ -58,12 +61,19 @@ impl Backend for QemuBackend {
     ) -> Result<Recorded> {
         let TaskContext { store, blocks, coordinator_address, .. } = &template.context;
         let name = &template.manifest.build;
-        // The user of `record --on-cluster` has chosen the QEMU, but that of `rerun` has not.
-        let allows_substitute = !rerun.plan.is_template && !rerun.plan.is_repeated;
-        let build = template.qemu_for_rerun().await.filter(|build| allows_substitute || build.has_name(name));
+        let build = match rerun.against.filter(|_| !rerun.is_control) {
+            Some(against) => template.context.installed_qemu(against).await,
+            None => {
+                // Only the user of a plain `rerun` has not chosen the QEMU.
+                let allows_substitute =
+                    !rerun.plan.is_template && !rerun.plan.is_repeated && rerun.against.is_none();
+                template.qemu_for_rerun().await.filter(|build| allows_substitute || build.has_name(name))
+            }
+        };
         let build = build.ok_or_else(|| {
+            let name = rerun.against.filter(|_| !rerun.is_control).unwrap_or(name);
             Unsupported(format!(
-                "{name} is not installed on this node; an imported or archived emulator can only replay"
+                "{name} is not installed on this node; an uploaded, imported or archived emulator can only replay"
             ))
         })?;
         let (request, _disks) =
@@ -72,7 +82,10 @@ impl Backend for QemuBackend {
             Err(error)
                 if !build.has_name(name) && (error.is::<UnknownMachine>() || error.is::<MachineError>()) =>
             {
-                bail!(Unsupported(format!("the guest needs {name}, which is not installed: {error:#}")))
+                bail!(Unsupported(match rerun.against {
+                    Some(against) => format!("{against} cannot create the recorded machine: {error:#}"),
+                    None => format!("the guest needs {name}, which is not installed: {error:#}"),
+                }))
             }
             recorded => recorded,
         }
@@ -86,6 +99,7 @@ impl Backend for QemuBackend {
     ) -> Result<Replayed> {
         let request = &request;
         let control = &control;
+        let is_adapted = is_other_release(&recording.manifest.build, request.build_name(recording));
         let run = |bounds| async move {
             let is_own = request.build_name(recording) == recording.manifest.build;
             // A replay with the recorded inputs checks a substitute by itself.
@@ -105,8 +119,11 @@ impl Backend for QemuBackend {
             }
             let span = span.with_overrides(&recording.context.store, &request.overrides).await?;
             // A replay checks its final state, so it may try a QEMU that is newer than those known to stall.
-            if is_own && has_quirk(&recording.manifest, Quirk::OmitsTimer) {
+            if (is_own || is_adapted) && has_quirk(&recording.manifest, Quirk::OmitsTimer) {
                 span.ensure_restorable(&build)?;
+            }
+            if is_adapted {
+                return recording.replay_adapted(Side { span, build }, &request.overrides, control).await;
             }
             let own_control = control.clone();
             let mut replayed = spawn_blocking(move || replay::replay(&span, &build, &own_control)).await?;
@@ -122,6 +139,9 @@ impl Backend for QemuBackend {
             }
             replayed
         };
+        if is_adapted {
+            return in_slot(control.clone(), or_unadaptable(&request.bounds, run)).await;
+        }
         in_slot(control.clone(), or_from_power_on(&recording.manifest, &request.bounds, run)).await
     }
 
@@ -176,6 +196,7 @@ impl Backend for QemuBackend {
             }
             let candidate =
                 Side { span: span.clone().with_overrides(&context.store, &request.overrides).await?, build };
+            let candidate = recording.adapted(&candidate, &request.overrides).await?;
             let baseline = Side { span, build: recording.faithful_qemu(&control).await? };
             // The candidate has matched the log, so only the recording's own build can say whether it differs elsewhere.
             let own = &recording.manifest.build;

@@ -11,9 +11,10 @@ use crate::qemu::record::{Caller, EarlySockets, NO_SHARED_FOLDERS, Planned, Qemu
 use anyhow::{Context, Result, ensure};
 use heddle_proto::Manifest;
 use heddle_proto::manifest::{Device, HOLD, Image};
-use heddle_proto::qemu::QemuSpec;
+use heddle_proto::qemu::{QemuSpec, is_other_release};
 use heddle_proto::query::SymbolFile;
 use heddle_proto::run::{GuestPlan, RunFailure, RunOptions, RunOutcome, TEMPLATE, slot_of};
+use heddle_qemu::adaptation::Adaptation;
 use heddle_qemu::command::{
     CONSOLE_FILE, Disk, HostArgument, Plan, StateSource, has_shared_folders, is_console_on_stdio,
 };
@@ -41,7 +42,9 @@ pub struct Rerun<'a> {
     pub max_instructions: Option<u64>,
     /// The console input that the built-in machine sends.
     pub script: Option<SharedScript>,
-    /// Whether this is a control run, which uses the original files and is deleted afterwards.
+    /// The QEMU build that runs the guest instead of the recording's own.
+    pub against: Option<&'a str>,
+    /// Whether this is a control run, which uses the original files and emulator, and is deleted afterwards.
     pub is_control: bool,
     /// The zero-based index of this run in its batch.
     pub number: u32,
@@ -200,7 +203,10 @@ pub(super) async fn qemu(
         Ok(path)
     };
     let mut plan = Plan {
-        arguments: spec.arguments.clone(),
+        arguments: match is_other_release(&manifest.build, &build.name) {
+            true => Adaptation::arguments(spec),
+            false => spec.arguments.clone(),
+        },
         icount: spec.icount.clone(),
         chaos_seed: rerun.options.chaos_seed,
         machine: spec.machine_type.clone(),
@@ -235,7 +241,7 @@ pub(super) async fn qemu(
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
     plan.live.push(HostArgument::Append("L".into(), firmware_dir.display().to_string()));
-    let serial_file = spec.arguments.iter().position(|argument| argument == "file:{scratch}/serial0");
+    let serial_file = plan.arguments.iter().position(|argument| argument == "file:{scratch}/serial0");
     if let Some(at) = serial_file.filter(|_| shows_serial_file(spec) && !rerun.plan.is_template) {
         plan.live.push(HostArgument::Replace(at, format!("file:{{scratch}}/{CONSOLE_FILE}")));
     }

@@ -51,11 +51,12 @@ pub async fn compare(
         }
         details.notes.push(note);
     }
+    let has_changes = has_new_files || runner.against.is_some();
     if lines.is_empty() && !transcript.console.trim_ascii().is_empty() {
         details.notes.push("all of the console output is masked or ignored, so nothing was compared".into());
     }
     // The length of a run that is stopped from outside says nothing about its speed.
-    let is_timed = has_new_files && has_passed && !is_stopped;
+    let is_timed = has_changes && has_passed && !is_stopped;
     let slowdown = |good: u64| {
         let ratio = transcript.busy_instructions() as f64 / good.max(1) as f64;
         (is_timed && ratio > SLOWDOWN_MAX).then_some(ratio)
@@ -92,7 +93,7 @@ pub async fn compare(
     details.console_comparison = Some(match changed {
         None if original.transcript.console.is_empty() && lines.is_empty() => ConsoleComparison::Empty,
         None => ConsoleComparison::Same,
-        Some(lines) if has_new_files || !has_passed => ConsoleComparison::Changed(lines),
+        Some(lines) if has_changes || !has_passed => ConsoleComparison::Changed(lines),
         Some(lines) => ConsoleComparison::Varies(lines),
     });
     Ok(())

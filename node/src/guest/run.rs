@@ -31,6 +31,8 @@ pub struct Runner<'a> {
     pub plan: &'a RunPlan,
     /// The options of the run, which the new recording keeps.
     pub options: RunOptions,
+    /// The QEMU build that runs the guest instead of the recording's own.
+    pub against: Option<&'a str>,
     /// The id of the task's job.
     pub job: &'a str,
     /// The zero-based index of the job in its batch.
@@ -55,7 +57,7 @@ impl Runner<'_> {
         self.record(false).await
     }
 
-    /// Runs the guest with its original files.
+    /// Runs the guest with its original files and emulator.
     pub async fn control_run(&self) -> Result<FinishedRun> {
         ensure!(!self.is_cancelled(), "the task was cancelled");
         self.record(true).await
@@ -92,6 +94,7 @@ impl Runner<'_> {
             options: &self.options,
             max_instructions: conditions.options.max_instructions,
             script,
+            against: self.against,
             is_control,
             number: self.number,
             job: self.job,

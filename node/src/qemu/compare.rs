@@ -12,6 +12,7 @@
 mod device;
 mod lockstep;
 mod operands;
+pub(crate) mod releases;
 mod sampling;
 mod traces;
 
@@ -22,7 +23,7 @@ use anyhow::Result;
 use heddle_proto::report::Explanation;
 use heddle_proto::units::grouped;
 use heddle_proto::verdict::{Finding, Masked};
-use heddle_proto::{Body, QemuEvent};
+use heddle_proto::{Body, CheckpointKind, Event, QemuEvent};
 use lockstep::{Pass, Traced};
 use sampling::{Before, Probes, Report, Sampler, Searched};
 use std::ops::Range;
@@ -292,14 +293,21 @@ impl Search<'_> {
         {
             return Ok(Some(explained));
         }
+        // A pause races with a reset, so the trace may end in another instruction than the report names.
+        let is_reset = |event: &Event| {
+            (end - 1..=end).contains(&event.icount)
+                && event.body == Body::Checkpoint(CheckpointKind::ResetRequested)
+        };
+        let has_reset = self.a.span.events.iter().any(is_reset);
         let caveat = match is_late {
             true => "the states already differ before it".into(),
+            false if has_reset => "it is next to a reset, which may be at fault instead".into(),
             false if self.has_trap_at(end - 1) || self.has_trap_at(end) => {
                 "it is next to a trap, whose cause or delivery may be at fault instead".into()
             }
             false => "it was found by comparing whole states at intervals, so an earlier difference may have disappeared".into(),
         };
-        let explanation = match traced.last.as_ref().filter(|last| last.icount + 1 == end) {
+        let explanation = match traced.last.as_ref().filter(|last| last.icount + 1 == end && !has_reset) {
             Some(executed) => describe(executed, &mut report, caveat),
             None => Explanation { caveat, ..Explanation::default() },
         };
@@ -310,8 +318,12 @@ impl Search<'_> {
     fn unsearched(&self, searched: u64, has_all_registers: bool) -> String {
         let Limits { recording, budget, .. } = self.limits;
         if searched < self.limits.to {
-            format!("after icount {}, the two replays were compared only at intervals", grouped(searched))
-        } else if !has_all_registers {
+            return format!(
+                "after icount {}, the two replays were compared only at intervals",
+                grouped(searched)
+            );
+        }
+        let compared = if !has_all_registers {
             format!("control flow and stores were compared after each instruction, but {SOME_REGISTERS}")
         } else if recording.end - recording.start > *budget {
             format!(
@@ -323,6 +335,11 @@ impl Search<'_> {
             "control flow, stores and registers were compared after each instruction, but devices and most system \
              registers only at the end of each span"
                 .into()
+        };
+        match (self.a.build.arch.as_str(), lockstep::reports_values([self.a, self.b])) {
+            ("aarch64", true) => compared + "; QEMU hides the stores of `dc zva` and of MOPS",
+            ("aarch64", false) => compared + "; QEMU hides the stores of `dc zva`, of MOPS and of SVE",
+            _ => compared,
         }
     }
 

@@ -14,7 +14,8 @@ use crate::qemu::probe::link::{Closing, Link};
 use crate::qemu::probe::serve;
 use crate::qemu::registers::parse_pc;
 use crate::qemu::replay::replay_and_keep;
-use crate::qemu::span::{QemuSpan, RunningReplay};
+use crate::qemu::span::QemuSpan;
+use crate::qemu::span::launch::RunningReplay;
 use crate::qemu::target::{BIG_ENDIAN, can_translate, instruction_set, is_cortex_m};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use heddle_proto::verdict::TaskResult;
@@ -122,7 +123,7 @@ pub(super) fn span_facts(span: &QemuSpan, build: &QemuBuild) -> Result<SpanFacts
     // Only a plugin that counts the instructions itself needs these, but an untested release may lack any function.
     let events = match build.has_symbols && build.capabilities().is_tested() {
         true => vec![],
-        false => span.feed()?.event_ranges().iter().map(position).collect(),
+        false => span.feed(build)?.event_ranges().iter().map(position).collect(),
     };
     Ok(SpanFacts {
         api_version: api_version(build),

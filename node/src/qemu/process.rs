@@ -73,7 +73,7 @@ pub struct Launch<'a> {
     pub program: &'a Path,
     /// The recording's arguments. [`Process::start`] adds Heddle's own.
     pub arguments: Vec<String>,
-    /// Further environment variables for the tap and the plugin.
+    /// Further environment variables for the tap and the plugin. An uploaded QEMU gets only those that [`namespace`] lists.
     pub environment: Vec<(&'static str, String)>,
     /// The options of `-icount`, except `rr`, `rrfile` and `rrsnapshot`.
     pub icount: &'a str,

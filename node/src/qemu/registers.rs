@@ -1,5 +1,7 @@
 //! Parses the register dumps that QEMU's monitor prints.
 
+use heddle_qemu::adaptation::fields::RESUME_FLAG;
+
 /// Extracts the program counter from a register dump. Returns 0 if none is found.
 pub fn parse_pc(registers: &str) -> u64 {
     find_pc(registers).unwrap_or(0)
@@ -57,7 +59,8 @@ pub fn parse_registers(registers: &str) -> Vec<(String, String)> {
     found
 }
 
-/// Returns one line for each register that differs between two dumps.
+/// Returns one line for each register that differs between two dumps. Releases of QEMU dump different sets of registers, so
+/// only those of both dumps count.
 pub fn diff_registers(a: &str, b: &str) -> Vec<String> {
     let pairs = Vec::from_iter(split_cpus(a).into_iter().zip(split_cpus(b)));
     if pairs.len() > 1 {
@@ -68,11 +71,32 @@ pub fn diff_registers(a: &str, b: &str) -> Vec<String> {
     if a == b {
         return vec![];
     }
-    let a = parse_registers(a);
-    let b = parse_registers(b);
-    let differing = a.iter().zip(&b).filter(|(x, y)| x != y);
-    let lines: Vec<String> = differing.map(|((name, x), (_, y))| format!("{name} {x} / {y}")).collect();
-    if lines.is_empty() { vec!["registers, in their number".into()] } else { lines }
+    let mut others = parse_registers(b);
+    let line = |(name, x): (String, String)| {
+        let (_, y) = others.remove(others.iter().position(|(other, _)| *other == name)?);
+        (!are_equal(numbers(&x), numbers(&y))).then(|| format!("{name} {x} / {y}"))
+    };
+    parse_registers(a).into_iter().filter_map(line).collect()
+}
+
+/// Returns whether two lists of hexadecimal numbers are equal. Releases pad them to different widths.
+pub(crate) fn are_equal<'a>(a: impl Iterator<Item = &'a str>, b: impl Iterator<Item = &'a str>) -> bool {
+    a.map(|number| number.trim_start_matches('0')).eq(b.map(|number| number.trim_start_matches('0')))
+}
+
+/// Returns an x86 dump in which each CPU's [`RESUME_FLAG`] is clear.
+pub(crate) fn without_resume_flag(dump: &str) -> String {
+    let clear = |word: &str| {
+        let (name, digits) = word.split_once('=').filter(|(name, _)| ["EFL", "RFL"].contains(name))?;
+        Some(format!("{name}={:08x}", u32::from_str_radix(digits, 16).ok()? & !RESUME_FLAG))
+    };
+    Vec::from_iter(dump.split(' ').map(|word| clear(word).unwrap_or_else(|| word.into()))).join(" ")
+}
+
+/// Returns the numbers in the value of a register. Its other words only explain them, and differ between releases.
+pub(crate) fn numbers(value: &str) -> impl Iterator<Item = &str> {
+    let is_number = |word: &&str| word.bytes().all(|byte| byte.is_ascii_hexdigit() || b":x".contains(&byte));
+    value.split_whitespace().filter(is_number)
 }
 
 #[cfg(test)]
@@ -97,6 +121,11 @@ mod tests {
             assert_eq!(parse_pc(other), 0x10a0, "{other}");
         }
         assert!(diff_registers(a, a).is_empty());
+        assert!(diff_registers(a, &a.replace("RFL=2", "RFL=002")).is_empty());
+        assert_eq!(without_resume_flag("EIP=10001 EFL=00030046 [--]"), "EIP=10001 EFL=00020046 [--]");
+        assert!(
+            diff_registers(a, &a.replace("RBX=", "NEW=1 RBX=").replace("RFL=2", "RFL=2 [---]")).is_empty()
+        );
         assert_eq!(
             split_cpus("CPU#0\nXER 0 CPU#0\nMSR 1\n\nCPU#1\nXER 0 CPU#1"),
             ["CPU#0\nXER 0 CPU#0\nMSR 1", "CPU#1\nXER 0 CPU#1"]

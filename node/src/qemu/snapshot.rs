@@ -15,6 +15,8 @@ use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use heddle_proto::qemu::QemuSpec;
 use heddle_proto::{Hash, Position, SnapshotPlace};
+use heddle_qemu::adaptation::Adaptation;
+use heddle_qemu::adaptation::fields::ResetStates;
 use heddle_qemu::capabilities::{Capabilities, Quirk};
 use heddle_qemu::saved_state;
 use heddle_qemu::vmstate::{self, PAGE, VmState, WithoutRam};
@@ -382,11 +384,22 @@ pub fn pages(root: &Root, block: usize, source: &mut dyn BlockSource) -> Result<
     Ok(found)
 }
 
+/// A snapshot from which QEMU is to start.
+pub struct Restore<'a> {
+    /// The snapshot.
+    pub root: &'a Root,
+    /// The source of its blocks.
+    pub source: &'a mut dyn BlockSource,
+    /// The changes that it needs, if another release has saved it.
+    pub adaptation: Option<Adaptation<'a>>,
+    /// The machine's states at power-on on the two releases, if they are known.
+    pub reset: Option<&'a ResetStates>,
+}
+
 /// Writes the files that QEMU needs to start from a snapshot: the VM state file, and an overlay for each disk
 /// image in `bases`.
 pub fn restore(
-    root: &Root,
-    source: &mut dyn BlockSource,
+    Restore { root, source, adaptation, reset }: Restore,
     spec: &QemuSpec,
     bases: &[PathBuf],
     vm_state: &Path,
@@ -397,7 +410,7 @@ pub fn restore(
         "the snapshot and the recording have different numbers of disks"
     );
     // The state itself shows the architecture.
-    let qemu = Capabilities::new(&spec.version, "");
+    let qemu = adaptation.map_or(Capabilities::new(&spec.version, ""), |adaptation| adaptation.candidate);
     let mut parts = WithoutRam {
         head: root.head.clone(),
         ram_header: root.ram_header.clone(),
@@ -405,6 +418,11 @@ pub fn restore(
         description: get_blob(&root.description, source)?,
     }
     .for_loading(qemu)?;
+    if let Some((adaptation, reset)) = adaptation.zip(reset) {
+        adaptation.check_snapshot(&difference::indexed_fields(root, source)?, &reset.recorded)?;
+        parts = parts.with_system_registers(reset)?;
+    }
+    adaptation.inspect(|adaptation| adaptation.convert(&mut parts.rest));
     if qemu.has(Quirk::RunsTimersWhenLoading) {
         saved_state::hold_timers(&mut parts.rest).context("the snapshot has no clock")?;
     }

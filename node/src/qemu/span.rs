@@ -1,53 +1,40 @@
-//! Fetches everything needed to replay a span of a QEMU recording, and starts the replay.
+//! Fetches everything needed to replay a span of a QEMU recording.
 
 pub(crate) mod ending;
 mod holds;
+pub mod launch;
+pub(crate) mod power_on;
 
 use crate::blocks::BlockCache;
 use crate::bounds::with_start_snapshot;
 use crate::error::BrokenSnapshot;
-use crate::qemu::install::builds::{QemuBuild, recorded_dialect};
+use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::discovery;
 use crate::qemu::install::uploaded::imported;
 use crate::qemu::plugin::Plugin;
-use crate::qemu::process::device_log::logs_devices;
-use crate::qemu::process::host_access::check_semihosting;
-use crate::qemu::process::ring::TapMode;
-use crate::qemu::process::sandbox::SandboxPolicy;
-use crate::qemu::process::scratch::{Contents, Scratch};
-use crate::qemu::process::{Launch, Process};
+use crate::qemu::process::scratch::Contents;
 use crate::qemu::saved_fields::take_unshared_fields;
-use crate::qemu::shared_folder::join_next;
-use crate::qemu::snapshot::difference::{Difference, difference, filled_vlan_filters};
-use crate::qemu::snapshot::{Captured, Root, VM_STATE, read_root};
+use crate::qemu::snapshot::difference::{Difference, difference, filled_vlan_filters, shared_difference};
+use crate::qemu::snapshot::{Captured, Root, read_root};
 use crate::qemu::turns::Turns;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use ending::{Ending, Writes};
 use heddle_link::boxed;
-use heddle_proto::qemu::{QemuSpec, RoleSource};
+use heddle_proto::qemu::{QemuSpec, RoleSource, is_other_release};
 use heddle_proto::verdict::Overrides;
 use heddle_proto::{Body, CheckpointKind, Event, Hash, Manifest, Position, QemuEvent, RecordingId, v1};
+use heddle_qemu::adaptation::Adaptation;
 use heddle_qemu::allowlist;
-use heddle_qemu::capabilities::{Quirk, SANDBOX};
-use heddle_qemu::feed::{
-    Feed, FeedBounds, feed, header, is_output, saving_reads, stray_reads, with_second_reset,
-};
-use heddle_qemu::log::{self, HEADER_BYTES};
-use heddle_qemu::recorded;
+use heddle_qemu::capabilities::{Capabilities, Quirk};
+use heddle_qemu::feed::{Feed, FeedBounds, feed, is_output, saving_reads, stray_reads};
+use heddle_qemu::log::HEADER_BYTES;
 use heddle_replay_engine::page_tree::BlockSource;
 use heddle_store::StoreClient;
-use holds::Holds;
+use power_on::PowerOn;
 use std::collections::{BTreeSet, HashMap};
-use std::fs::File;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::process::Stdio;
 use std::sync::Arc;
 
-/// The size of the log prefix that QEMU may read before it loads a snapshot. The prefix covers machine
-/// startup and one event of read-ahead.
-const PROLOGUE_BYTES: usize = 4096;
 /// An upper bound on the number of events that QEMU reads before it loads a snapshot.
 pub(crate) const PROLOGUE_EVENTS: u64 = 256;
 /// An upper bound on the number of clock reads that devices make while a snapshot is saved.
@@ -66,7 +53,8 @@ pub struct QemuSpan {
     pub contents: Contents,
     /// The events from the start of the span to its end.
     pub events: Vec<Event>,
-    prologue: Vec<u8>,
+    /// The recording's first events, if the span starts at a snapshot.
+    first_events: Vec<Event>,
     /// The indexes of events that were caused only by saving a snapshot, and that the replay must omit.
     skipped: BTreeSet<u64>,
     /// The clock-read events that QEMU logged while it saved the snapshot at which the span ends.
@@ -89,6 +77,8 @@ pub struct QemuSpan {
     includes_ending: bool,
     /// The writes of a replay on the recording's own emulator, if the recording does not have their bytes.
     pub(crate) own_writes: Option<Arc<Writes>>,
+    /// How the machine differs at power-on, if the span is to replay on another release of QEMU.
+    pub(crate) power_on: Option<Arc<PowerOn>>,
     /// The plugin that QEMU loads.
     pub(crate) plugin: Option<Plugin>,
     blocks: BlockCache,
@@ -158,8 +148,8 @@ impl QemuSpan {
             "the snapshot is not at the start of the span"
         );
         let first = if start.is_some() { bounds.from_event.min(PROLOGUE_EVENTS) } else { 0 };
-        let prologue = prologue(&read_events(store, id, 0, first).await?)?;
-        Ok(QemuSpan { events, prologue, skipped, reads, start, from, ..span })
+        let first_events = read_events(store, id, 0, first).await?;
+        Ok(QemuSpan { events, first_events, skipped, reads, start, from, ..span })
     }
 
     /// Fetches only the guest's files. The span starts at power-on, and has neither events nor an end yet.
@@ -178,7 +168,30 @@ impl QemuSpan {
         for disk in &spec.disks {
             contents.disks.push(blocks.disk_file(&disk.image).await?);
         }
-        QemuSpan::from_parts(manifest.clone(), contents, &[], None, None, blocks)
+        Ok(QemuSpan::empty(manifest.clone(), contents, blocks))
+    }
+
+    fn empty(manifest: Manifest, contents: Contents, blocks: BlockCache) -> QemuSpan {
+        QemuSpan {
+            manifest,
+            contents,
+            events: vec![],
+            first_events: vec![],
+            skipped: BTreeSet::new(),
+            reads: vec![],
+            start: None,
+            from: Position::default(),
+            to: Position::default(),
+            digest: None,
+            end: None,
+            is_last: true,
+            ending: None,
+            includes_ending: false,
+            own_writes: None,
+            power_on: None,
+            plugin: None,
+            blocks,
+        }
     }
 
     /// Makes the span end where the recording with this row ends. Does not fetch the span's events.
@@ -222,25 +235,16 @@ impl QemuSpan {
             Position { icount: log.last().map_or(0, |event| event.icount), event: log.len() as u64 };
         let to = last.as_ref().map_or(log_end, |last| last.position);
         let all = to.event as usize..(to.event as usize + saving_reads(log, to.event as usize, to.icount));
-        let prologue = prologue(&log[..from.event.min(PROLOGUE_EVENTS) as usize])?;
         Ok(QemuSpan {
-            manifest,
-            contents,
             events: log[from.event as usize..to.event as usize].to_vec(),
-            prologue,
-            skipped: BTreeSet::new(),
+            first_events: log[..from.event.min(PROLOGUE_EVENTS) as usize].to_vec(),
             reads: log[all].to_vec(),
             start,
             from,
             to,
             digest: last.map(|last| last.digest),
             end,
-            is_last: true,
-            ending: None,
-            includes_ending: false,
-            own_writes: None,
-            plugin: None,
-            blocks,
+            ..QemuSpan::empty(manifest, contents, blocks)
         })
     }
 
@@ -334,7 +338,10 @@ impl QemuSpan {
         let mut source =
             Overlay { blocks: captured.blocks.iter().cloned().collect(), below: self.blocks.clone() };
         let end = read_root(self.end.context("the snapshot at the end is not known")?, &mut source)?;
-        let mut found = difference(&end, &captured.root, &mut source)?;
+        let mut found = match self.adaptation(build).is_some() {
+            true => shared_difference(&end, &captured.root, &mut source, self.changed_defaults())?,
+            false => difference(&end, &captured.root, &mut source)?,
+        };
         let name = &self.manifest.build;
         if !build.has_name(name) {
             unshared.extend(take_unshared_fields(
@@ -359,6 +366,7 @@ impl QemuSpan {
         let flash = self.flash_disks();
         let disks = found.disks.iter().filter(|disk| !flash.contains(disk)).cloned().collect();
         let is_equal = Difference { disks, ..found.clone() }.is_empty();
+        tracing::debug!(differences = ?found.lines(usize::MAX), "compared the final state");
         Ok(if is_equal { vec![] } else { found.lines(DIFFERENCES_SHOWN) })
     }
 
@@ -390,8 +398,23 @@ impl QemuSpan {
         }
     }
 
-    /// Encodes the span's events as the log that QEMU reads.
-    pub fn feed(&self) -> Result<Feed> {
+    /// Returns how the span must be adapted to replay on `build`, if that is another release than the recording's.
+    pub(crate) fn adaptation<'a>(&'a self, build: &'a QemuBuild) -> Option<Adaptation<'a>> {
+        let recorded = Capabilities::of_recording(&self.manifest)?;
+        let candidate = build.capabilities().on_board(&self.manifest.qemu()?.machine_type);
+        is_other_release(&self.manifest.build, &build.name).then_some(Adaptation { recorded, candidate })
+    }
+
+    /// Counts the events at the start of `log` that `build` would not read.
+    fn omitted_events(&self, build: &QemuBuild, log: &[Event]) -> usize {
+        self.adaptation(build)
+            .zip(log.first())
+            .is_some_and(|(adaptation, first)| adaptation.omits(first))
+            .into()
+    }
+
+    /// Encodes the span's events as the log that `build` reads.
+    pub fn feed(&self, build: &QemuBuild) -> Result<Feed> {
         ensure_decoded(&self.events, self.from.event)?;
         let bounds = FeedBounds {
             offset: self.start.as_ref().map_or(HEADER_BYTES, |root| root.log_offset),
@@ -399,110 +422,11 @@ impl QemuSpan {
             first_event: self.from.event,
             to_icount: self.to.icount,
         };
-        let mut feed = feed(&self.events, bounds, &|event| self.skipped.contains(&event), &self.reads)?;
+        let omitted = if self.from.event == 0 { self.omitted_events(build, &self.events) as u64 } else { 0 };
+        let is_skipped = |event| event < omitted || self.skipped.contains(&event);
+        let mut feed = feed(&self.events, bounds, &is_skipped, &self.reads)?;
         self.prepare_exit(&mut feed);
         Ok(feed)
-    }
-
-    fn write_log(&self, path: &Path, feed: &Feed) -> Result<()> {
-        let context = || format!("cannot write {}", path.display());
-        let file = File::create(path).with_context(context)?;
-        let dialect = recorded_dialect(self.spec()?)?;
-        file.write_all_at(&header(dialect), 0).with_context(context)?;
-        let before = feed.offset().saturating_sub(HEADER_BYTES).min(self.prologue.len() as u64);
-        file.write_all_at(&self.prologue[..before as usize], HEADER_BYTES).with_context(context)?;
-        let mut pieces = feed.pieces().into();
-        let mut offset = feed.offset();
-        while offset < feed.next_offset() {
-            let bytes = join_next(&mut pieces, &self.blocks)?;
-            file.write_all_at(&bytes, offset).with_context(context)?;
-            offset += bytes.len() as u64;
-        }
-        Ok(())
-    }
-
-    /// Writes the span's files to a scratch directory and starts QEMU there. This call blocks, so it must not
-    /// run on an async thread.
-    pub fn start(&self, build: &QemuBuild, run: RunOptions) -> Result<RunningReplay> {
-        self.launch(build, run, TapMode::Replay, self.feed()?)
-    }
-
-    /// Like [`QemuSpan::start`], but QEMU waits for the caller to feed it the log, starting with the header.
-    pub(crate) fn start_following(&self, build: &QemuBuild) -> Result<RunningReplay> {
-        ensure!(
-            build.is_tapped,
-            "{} does not load Heddle's tap library, so it cannot wait for its log",
-            build.name
-        );
-        self.launch(
-            build,
-            RunOptions { is_pinned: true, is_stopped: false },
-            TapMode::Follow,
-            Feed::default(),
-        )
-    }
-
-    fn launch(&self, build: &QemuBuild, run: RunOptions, mode: TapMode, feed: Feed) -> Result<RunningReplay> {
-        let mut spec = self.spec()?.clone();
-        spec.arguments.splice(..0, build.borrowed_options(&self.manifest));
-        let spec = &spec;
-        check_semihosting(&spec.arguments, &build.arch, build.is_tapped)?;
-        let mut source = self.blocks.clone();
-        let root = self.start.as_ref().map(|root| (root, &mut source as &mut dyn BlockSource));
-        let mut scratch = Scratch::for_replay(spec, &self.contents, root)?;
-        if build.is_uploaded {
-            scratch.copy_shared_images()?;
-        }
-        let log = scratch.path().join("log");
-        self.write_log(&log, &feed)?;
-        let holds_path = scratch.path().join("holds");
-        let holds = Holds::create(&holds_path, feed.vcpu_only(), !run.is_stopped)?;
-        if mode == TapMode::Follow {
-            holds.reserve()?;
-        }
-        // The other ports of a multiplexed console open this file too.
-        let console = File::options().create(true).append(true).open(scratch.path().join("console"));
-        let console = console.context("cannot create the console's file")?;
-        let plugin = self.plugin.as_ref().map(|plugin| plugin.install(scratch.path())).transpose()?;
-        let process = Process::start(Launch {
-            program: &build.program,
-            arguments: [recorded::isolated(scratch.arguments(spec)?), plugin.unwrap_or_default()].concat(),
-            environment: vec![],
-            icount: &spec.icount,
-            mode,
-            log,
-            snapshot: self.start.as_ref().map(|_| VM_STATE),
-            loads_vm_state: self.start.is_none() && spec.state.is_some(),
-            vm_state: scratch.vm_state(),
-            scratch: scratch.path(),
-            ring: scratch.path().join("ring"),
-            dialect: build.dialect()?,
-            has_sandbox_option: build.capabilities().has_option(SANDBOX),
-            is_wrapped: build.is_wrapped(),
-            memory_bytes: spec.memory_bytes,
-            stdin: Stdio::piped(),
-            stdout: Stdio::from(console.try_clone().context("cannot open the console's file")?),
-            stderr: None,
-            is_pinned: run.is_pinned,
-            is_stopped: run.is_stopped,
-            holds: Some(holds_path),
-            pins: if spec.roles == RoleSource::Tap { feed.pins() } else { &[] },
-            sandbox: Some(SandboxPolicy {
-                readable: build.readable.iter().cloned().chain(scratch.shared_images()).collect(),
-                writable: vec![],
-                scratch: scratch.path().to_path_buf(),
-                has_own_files: build.is_uploaded,
-            }),
-            is_tapped: build.is_tapped,
-            logs_devices: logs_devices(spec),
-            is_monitor_on_stdin: false,
-            running_cpu: self.first_cpu(),
-            drops_packets_at: self.drops_packets_at(),
-        })?;
-        if self.start.as_ref().is_some_and(Root::has_waiting_packets) && !process.ring.keeps_packets()? {
-            return Err(BrokenSnapshot("this QEMU cannot restore the waiting network packets".into()).into());
-        }
-        Ok(RunningReplay { process, scratch, feed, console, holds })
     }
 }
 
@@ -529,36 +453,6 @@ impl BlockSource for Overlay {
     }
 }
 
-/// The options for starting a replay.
-#[derive(Clone, Copy, Default)]
-pub struct RunOptions {
-    /// Whether to pin QEMU to one core.
-    pub is_pinned: bool,
-    /// Whether QEMU starts with the guest paused.
-    pub is_stopped: bool,
-}
-
-/// A running replay.
-pub struct RunningReplay {
-    /// The QEMU process.
-    pub process: Process,
-    /// QEMU's scratch directory.
-    pub scratch: Scratch,
-    /// The log that QEMU is replaying.
-    pub feed: Feed,
-    /// The file that receives the guest's console output.
-    pub(crate) console: File,
-    holds: Holds,
-}
-
-impl RunningReplay {
-    /// Lists the holds and pins of the next part of a growing feed. Call this before QEMU gets that part's bytes.
-    pub(crate) fn announce(&mut self, feed: &Feed) -> Result<()> {
-        self.process.ring.add_pins(feed.pins());
-        self.process.ring.set_holds_listed(self.holds.add(feed.vcpu_only())?)
-    }
-}
-
 /// Fails if one of `events`, of which the first has the index `first`, cannot be replayed because it is undecoded.
 pub(crate) fn ensure_decoded(events: &[Event], first: u64) -> Result<()> {
     match events
@@ -571,16 +465,6 @@ pub(crate) fn ensure_decoded(events: &[Event], first: u64) -> Result<()> {
             first + at as u64
         ),
     }
-}
-
-/// Encodes the first events of a recording as the log prefix that QEMU reads before it loads a snapshot.
-fn prologue(first: &[Event]) -> Result<Vec<u8>> {
-    let mut bytes = vec![];
-    let mut events = with_second_reset(first);
-    events.retain(|event| !is_output(event));
-    log::encode(&mut bytes, &mut 0, &events)?;
-    bytes.truncate(PROLOGUE_BYTES);
-    Ok(bytes)
 }
 
 async fn read_events(store: &StoreClient, id: RecordingId, from: u64, to: u64) -> Result<Vec<Event>> {

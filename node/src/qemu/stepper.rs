@@ -9,7 +9,8 @@ use crate::qemu::process::scratch::socket_value;
 use crate::qemu::registers::{find_pc, split_cpus};
 use crate::qemu::replay::{console, explain};
 use crate::qemu::snapshot::{Captured, Tracker, capture, capture_for_comparison, discard};
-use crate::qemu::span::{QemuSpan, RunOptions, RunningReplay};
+use crate::qemu::span::QemuSpan;
+use crate::qemu::span::launch::{RunOptions, RunningReplay};
 use crate::qemu::stall::{StallDetector, StallTimeout};
 use crate::qemu::turns::Turns;
 use anyhow::{Context, Result, bail, ensure};
@@ -60,6 +61,7 @@ pub struct Stepper {
     /// Whether a request for a part of the state has failed for a reason that may not occur again.
     pub(crate) has_failed: bool,
     saved: u32,
+    has_read_registers: bool,
     stall_timeout: StallTimeout,
     /// The last interrupt or exception of each icount that has one. It is empty without the tap, which reports log offsets.
     last_traps: HashMap<u64, Trap>,
@@ -104,6 +106,7 @@ impl Stepper {
             has_stalled: false,
             has_failed: false,
             saved: 0,
+            has_read_registers: false,
         })
     }
 
@@ -339,6 +342,14 @@ impl Stepper {
     /// the first read. To compare two replays, read the registers of both at the same icounts.
     pub fn all_registers(&mut self) -> Result<String> {
         self.qmp.hmp("info registers -a")
+    }
+
+    /// Like [`Stepper::all_registers`], but never returns the first read, because some releases set those bits at reset.
+    pub(crate) fn comparable_registers(&mut self) -> Result<String> {
+        if !std::mem::replace(&mut self.has_read_registers, true) {
+            self.all_registers()?;
+        }
+        self.all_registers()
     }
 
     /// Returns the disassembly of the instruction at the program counter, or an empty string if it is not

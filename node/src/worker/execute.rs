@@ -17,17 +17,19 @@ use heddle_proto::{CheckpointKind, RecordingId, Verdict, v1};
 use heddle_replay_engine::Snapshot;
 use tokio::sync::OwnedSemaphorePermit;
 
+/// The outcome of a task.
+pub(super) struct Executed {
+    pub(super) result: TaskResult,
+    /// The details of a comparison.
+    pub(super) explanation: Option<Explanation>,
+}
+
 impl Worker {
-    /// Runs a task to completion and returns its result. A comparison also sets `explanation`.
-    pub(super) async fn execute(
-        &self,
-        task: &v1::Task,
-        control: Control,
-        explanation: &mut Option<Explanation>,
-    ) -> Result<TaskResult> {
+    /// Runs a task to completion.
+    pub(super) async fn execute(&self, task: &v1::Task, control: Control) -> Result<Executed> {
         check_roles(&task.roles)?;
         let id = RecordingId::from_slice(&task.recording)?;
-        match (task.kind.parse()?, TaskBuild::of(task)) {
+        let result = match (task.kind.parse()?, TaskBuild::of(task)) {
             (TaskKind::Replay, TaskBuild::Follower) => self.follow(id, control).await,
             (TaskKind::Replay, _) => {
                 let (recording, _memory) = self.admit(id).await?;
@@ -64,12 +66,14 @@ impl Worker {
             }
             (TaskKind::Lockstep, _) => {
                 let (recording, _memory) = self.admit(id).await?;
-                let Comparison { finding, replayed_instructions, explanation: details } = recording
+                let Comparison { finding, replayed_instructions, explanation } = recording
                     .backend()
                     .compare(&recording, span_request(task)?, task.every_instruction, control)
                     .await?;
-                *explanation = details;
-                Ok(TaskResult::Lockstep { finding, replayed_instructions })
+                return Ok(Executed {
+                    result: TaskResult::Lockstep { finding, replayed_instructions },
+                    explanation,
+                });
             }
             (TaskKind::Index, _) => {
                 let (recording, _memory) = self.admit(id).await?;
@@ -101,7 +105,8 @@ impl Worker {
                     .await
                     .map(TaskResult::Archived)
             }
-        }
+        };
+        Ok(Executed { result: result?, explanation: None })
     }
 
     /// Looks up a recording and waits until the node has enough free memory to run it.

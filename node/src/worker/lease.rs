@@ -157,15 +157,13 @@ impl Worker {
             let worker = self.clone();
             let task = task.clone();
             let control = Control { slot: Some(ticket.clone()), ..control.clone() };
-            async move {
-                let mut explanation = None;
-                (worker.execute(&task, control, &mut explanation).await, explanation)
-            }
+            async move { worker.execute(&task, control).await }
         };
         // Spawning confines a panic to this task, which is then reported as failed.
         let result = tokio::spawn(execution.instrument(span)).await;
-        let (result, explanation) =
-            result.unwrap_or_else(|error| (Err(anyhow!("internal error on the node: {error}")), None));
+        let executed = result.unwrap_or_else(|error| Err(anyhow!("internal error on the node: {error}")));
+        let explanation = executed.as_ref().ok().and_then(|executed| executed.explanation.clone());
+        let result = executed.map(|executed| executed.result);
         let started = ticket.started_at();
         if !TaskBuild::of(&task).takes_no_slot() {
             self.slots.record_duration(started.elapsed());

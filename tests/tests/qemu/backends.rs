@@ -91,6 +91,7 @@ async fn check_backend(dir: &Path, record: &str) {
         options: &Default::default(),
         max_instructions: None,
         script: None,
+        against: None,
         is_control: false,
         number: 0,
         job: "conformance",

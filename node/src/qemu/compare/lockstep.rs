@@ -1,7 +1,7 @@
 //! Runs two replays with the plugin's tracer, and compares what it has written at each of their common pauses.
 
 use super::Side;
-use super::sampling::{advance_both, quiet_icount};
+use super::sampling::{advance_both, differing_registers, quiet_icount};
 use super::traces::{self, Difference, Executed, Traces};
 use crate::observe::hits::Window;
 use crate::observe::job::{Goal, Job, SpanFacts};
@@ -10,6 +10,7 @@ use crate::qemu::observe::{load_failure, span_facts};
 use crate::qemu::plugin::{Plugin, api_version, explain_refusal};
 use crate::qemu::stepper::{Reached, Stepper};
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use heddle_proto::qemu::is_other_release;
 use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -92,6 +93,11 @@ impl Run {
     }
 }
 
+/// Returns whether both builds tell a plugin the value of each access.
+pub(super) fn reports_values(sides: [&Side; 2]) -> bool {
+    sides.iter().all(|side| api_version(&side.build) >= API_WITH_VALUES)
+}
+
 /// Runs a pass up to its first difference. `skips_masked` says whether to go on after one that had no effect.
 pub(super) fn run(
     [a, b]: [&Side; 2],
@@ -106,15 +112,14 @@ pub(super) fn run(
             (window.clone(), latest_end, TRACE_INTERVAL, Window { from: window.start, ..Window::ALL })
         }
     };
-    let has_values = [a, b].iter().all(|side| api_version(&side.build) >= API_WITH_VALUES);
-    let job = Job::new(Goal::Trace { reads_values_back: !has_values }, window);
+    let job = Job::new(Goal::Trace { reads_values_back: !reports_values([a, b]) }, window);
     let mut x = Run::start(a, &job, latest_end)?;
     let mut y = Run::start(b, &job, latest_end)?;
     if window.before == 0 {
         advance_both(&mut x.stepper, &mut y.stepper, start)?;
         x.take().and(y.take())?;
     }
-    let mut traces = Traces::default();
+    let mut traces = Traces::new(is_other_release(&a.build.name, &b.build.name));
     let mut traced = Traced::default();
     let mut equal_at = start;
     let mut position = start;
@@ -150,8 +155,8 @@ pub(super) fn run(
         }
         ensure!(is_even, "the two traces have different lengths");
         let is_quiet = reached.0 == Reached::Target && is_quiet(&next);
-        let is_equal =
-            p.hash == q.hash && (!is_quiet || x.stepper.all_registers()? == y.stepper.all_registers()?);
+        let is_equal = p.hash == q.hash
+            && (!is_quiet || differing_registers(a, b, &mut x.stepper, &mut y.stepper)?.is_empty());
         if is_equal {
             equal_at = if is_quiet { next } else { equal_at };
         } else if !traces.has_open_difference() {

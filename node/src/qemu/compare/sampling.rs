@@ -9,16 +9,17 @@
 use super::traces::{EXIT, Executed, STALL, STATE};
 use super::{BLOCK_INSTRUCTIONS_MAX, Side};
 use crate::qemu::disassembly;
-use crate::qemu::registers::{diff_registers, parse_pc};
+use crate::qemu::registers::{diff_registers, parse_pc, without_resume_flag};
 use crate::qemu::saved_fields::take_unshared_fields;
 use crate::qemu::snapshot::Captured;
-use crate::qemu::snapshot::difference::{Difference, difference, page_hashes};
+use crate::qemu::snapshot::difference::{Difference, difference, page_hashes, shared_difference};
 use crate::qemu::span::{Overlay, QemuSpan};
 use crate::qemu::stepper::{Reached, Stepper};
 use crate::qemu::timeline::printed_bytes;
 use crate::replaced_file;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use heddle_proto::Hash;
+use heddle_proto::qemu::is_other_release;
 use heddle_proto::run::slots;
 use heddle_proto::verdict::Finding;
 use heddle_qemu::vmstate::PAGE;
@@ -113,7 +114,7 @@ impl Inputs {
     /// two ELF files can load different offsets at the same address.
     fn add_loaded_state(&mut self, a: &Side, b: &Side) -> Result<()> {
         let Some((x, y)) = capture_both(&mut start(a)?, &mut start(b)?)? else { return Ok(()) };
-        let found = compare_pages(a, &x, &y, |_, p, q| {
+        let found = compare_pages(a, b, &x, &y, |_, p, q| {
             self.add_replacements(p, q);
             true
         })?;
@@ -264,7 +265,7 @@ impl<'a> Sampler<'a> {
                     let is_equal = if compares_snapshots {
                         is_state_equal(a, b, &mut x, &mut y, inputs)?
                     } else {
-                        x.all_registers()? == y.all_registers()?
+                        differing_registers(a, b, &mut x, &mut y)?.is_empty()
                     };
                     if is_equal {
                         equal_at = next;
@@ -327,7 +328,7 @@ impl<'a> Sampler<'a> {
         let differs = &mut finding.differs;
         let kind = match advance_both(x, &mut y, hi)? {
             (Reached::Target, Reached::Target) => {
-                differs.extend(diff_registers(&x.all_registers()?, &y.all_registers()?));
+                differs.extend(differing_registers(self.a, self.b, x, &mut y)?);
                 if let Some((p, q)) = capture_both(x, &mut y)? {
                     let (effects, copies) = classify_differences(self.a, self.b, &p, &q, &self.inputs)?;
                     differs.extend(effects.lines(LINES_MAX));
@@ -337,7 +338,7 @@ impl<'a> Sampler<'a> {
             }
             (_, Reached::Stuck(at)) => {
                 differs.push(stall_line(at));
-                differs.extend(diff_registers(&x.all_registers()?, &y.all_registers()?));
+                differs.extend(differing_registers(self.a, self.b, x, &mut y)?);
                 STALL
             }
             (_, Reached::Exited(stderr)) => {
@@ -371,7 +372,7 @@ impl<'a> Sampler<'a> {
 
     /// Pauses both sides at the last icount without an event before instruction `hi`. Returns a report on their states
     /// there, and the candidate.
-    fn pause_before(&mut self, hi: u64) -> Result<(Report, Stepper)> {
+    pub(super) fn pause_before(&mut self, hi: u64) -> Result<(Report, Stepper)> {
         let Sampler { a, b, ref inputs, .. } = *self;
         let mut x = start(a)?;
         let mut y = start(b)?;
@@ -381,9 +382,9 @@ impl<'a> Sampler<'a> {
             && advance_both(&mut x, &mut y, quiet_icount(&a.span, hi - 1))?
                 == (Reached::Target, Reached::Target)
         {
-            let registers = x.all_registers()?;
-            has_hidden_registers = a.build.arch == "aarch64" && registers.contains("R00=");
-            if registers != y.all_registers()? {
+            let differing = differing_registers(a, b, &mut x, &mut y)?;
+            has_hidden_registers = a.build.arch == "aarch64" && x.all_registers()?.contains("R00=");
+            if !differing.is_empty() {
                 before = Before::Registers;
             } else if let Some((p, q)) = capture_both(&mut x, &mut y)? {
                 before = if are_equal(a, b, &p, &q, inputs)? { Before::Equal } else { Before::State };
@@ -433,7 +434,7 @@ fn console_difference(a: &Side, x: &Stepper, y: &Stepper) -> Result<Option<u64>>
     Ok(write.map(|event| event.icount.max(from + 1)))
 }
 
-fn start(side: &Side) -> Result<Stepper> {
+pub(super) fn start(side: &Side) -> Result<Stepper> {
     Stepper::start(&side.span, &side.build, false)
 }
 
@@ -447,6 +448,20 @@ pub(super) fn advance_both(x: &mut Stepper, y: &mut Stepper, to: u64) -> Result<
         })??;
         Ok((first, second))
     })
+}
+
+/// Returns one line for each register that differs between two paused replays.
+pub(super) fn differing_registers(
+    a: &Side,
+    b: &Side,
+    x: &mut Stepper,
+    y: &mut Stepper,
+) -> Result<Vec<String>> {
+    let mut dumps = [x.comparable_registers()?, y.comparable_registers()?];
+    if is_other_release(&a.build.name, &b.build.name) {
+        dumps = dumps.map(|dump| without_resume_flag(&dump));
+    }
+    Ok(diff_registers(&dumps[0], &dumps[1]))
 }
 
 fn is_state_equal(a: &Side, b: &Side, x: &mut Stepper, y: &mut Stepper, inputs: &Inputs) -> Result<bool> {
@@ -473,7 +488,7 @@ fn classify_differences(
 ) -> Result<(Difference, Vec<String>)> {
     let mut copies = vec![];
     let mut effects = vec![];
-    let mut found = compare_pages(a, x, y, |(block, address), p, q| {
+    let mut found = compare_pages(a, b, x, y, |(block, address), p, q| {
         if inputs.explain(p, q) {
             copies.push(format!("page {block} {address:#x}"));
         } else {
@@ -486,20 +501,25 @@ fn classify_differences(
         take_unshared_fields(&mut found, || Some(a.build.clone()), &b.build);
     }
     found.fields.retain(|(path, ..)| !inputs.fields.contains(path));
+    tracing::debug!(differences = ?found.lines(usize::MAX), "compared two replays");
     Ok((found, copies))
 }
 
 /// Compares two snapshots. Passes the RAM block, the address and both contents of each differing page to
 /// `visit`, until that returns false.
-fn compare_pages(
+pub(super) fn compare_pages(
     a: &Side,
+    b: &Side,
     x: &Captured,
     y: &Captured,
     mut visit: impl FnMut(&(String, u64), &[u8], &[u8]) -> bool,
 ) -> Result<Difference> {
     let blocks = x.blocks.iter().chain(&y.blocks).cloned().collect();
     let mut source = Overlay { blocks, below: a.span.blocks().clone() };
-    let found = difference(&x.root, &y.root, &mut source)?;
+    let found = match is_other_release(&a.build.name, &b.build.name) {
+        true => shared_difference(&x.root, &y.root, &mut source, b.span.changed_defaults())?,
+        false => difference(&x.root, &y.root, &mut source)?,
+    };
     let mut hashes: BTreeMap<&str, [Vec<Hash>; 2]> = BTreeMap::new();
     for place in &found.pages {
         let block = place.0.as_str();
@@ -519,20 +539,24 @@ fn compare_pages(
 }
 
 /// Saves the states of both replays. Returns `None` if QEMU cannot save them, now or on this machine.
-fn capture_both(x: &mut Stepper, y: &mut Stepper) -> Result<Option<(Captured, Captured)>> {
+pub(super) fn capture_both(x: &mut Stepper, y: &mut Stepper) -> Result<Option<(Captured, Captured)>> {
     if x.ensure_savable().is_err() || y.ensure_savable().is_err() {
         return Ok(None);
     }
     Ok(x.capture_for_comparison()?.zip(y.capture_for_comparison()?))
 }
 
-fn ram_page_hashes(state: &Captured, block: &str, source: &mut dyn BlockSource) -> Result<Vec<Hash>> {
+pub(super) fn ram_page_hashes(
+    state: &Captured,
+    block: &str,
+    source: &mut dyn BlockSource,
+) -> Result<Vec<Hash>> {
     let found = state.root.ram.iter().find(|(name, _, _)| name == block);
     let (_, bytes, tree) = found.with_context(|| format!("the snapshot has no RAM block {block}"))?;
     page_hashes(*bytes, *tree, source)
 }
 
-fn read_page(hash: Hash, source: &mut dyn BlockSource) -> Result<Vec<u8>> {
+pub(super) fn read_page(hash: Hash, source: &mut dyn BlockSource) -> Result<Vec<u8>> {
     if hash == Hash::ZERO {
         return Ok(vec![0; PAGE]);
     }

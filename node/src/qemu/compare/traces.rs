@@ -3,6 +3,7 @@
 
 use crate::observe::trace::{Access, Record};
 use heddle_proto::units::grouped;
+use heddle_qemu::adaptation::fields::RESUME_FLAG;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The kinds of finding: the states differ, the candidate waits forever, or its QEMU has ended.
@@ -108,6 +109,11 @@ impl<'a> Step<'a> {
             .filter_map(|record| if let Record::Access(access) = record { Some(access) } else { None })
     }
 
+    /// Returns whether this would be a store of Arm's SVE that QEMU has not reported, as early releases do not.
+    fn hides_sve_store(&self) -> bool {
+        matches!(self.bytes, [_, _, _, 0xe4 | 0xe5]) && self.accesses().next().is_none()
+    }
+
     /// Returns the bytes that the instruction leaves in memory. Builds may divide them into different stores.
     fn stored(&self) -> BTreeMap<u64, Option<u8>> {
         let bytes = |access: Access| {
@@ -148,7 +154,7 @@ struct Cpu {
 
 impl Cpu {
     /// Applies the changes of registers that precede a step.
-    fn update(&mut self, steps: [&Step; 2]) {
+    fn update(&mut self, steps: [&Step; 2], ignores_resume_flag: bool) {
         self.steps += 1;
         for (side, step) in steps.into_iter().enumerate() {
             for record in step.records() {
@@ -159,7 +165,11 @@ impl Cpu {
                 }
             }
         }
-        self.differing.retain(|at| self.registers[*at].differs());
+        let is_ignored = |Register { name, values, .. }: &Register| {
+            let [x, y] = values.each_ref().map(|value| value.first_chunk().copied().map(u32::from_le_bytes));
+            ignores_resume_flag && name == "eflags" && x.zip(y).is_some_and(|(x, y)| x ^ y == RESUME_FLAG)
+        };
+        self.differing.retain(|at| self.registers[*at].differs() && !is_ignored(&self.registers[*at]));
     }
 
     fn declare(&mut self, side: usize, name: &str) {
@@ -214,6 +224,7 @@ impl Cpu {
 pub(super) struct Traces {
     cpus: BTreeMap<u16, Cpu>,
     running: u16,
+    is_across_releases: bool,
     /// The start of the difference that the registers have now, which has had no effect yet.
     open: Option<Difference>,
     /// The first difference that has changed the control flow or memory, or may have reached a device.
@@ -223,6 +234,10 @@ pub(super) struct Traces {
 }
 
 impl Traces {
+    pub(super) fn new(is_across_releases: bool) -> Traces {
+        Traces { is_across_releases, ..Traces::default() }
+    }
+
     /// Compares the next part of both traces, up to a lasting difference. Returns whether both have ended together.
     pub(super) fn compare(&mut self, mut a: &[u8], mut b: &[u8]) -> bool {
         while self.lasting.is_none() {
@@ -245,7 +260,7 @@ impl Traces {
         };
         self.running = p.cpu;
         let cpu = self.cpus.entry(p.cpu).or_default();
-        cpu.update([p, q]);
+        cpu.update([p, q], self.is_across_releases);
         // A build without symbols reports the page at which it has first translated the code.
         let has_jumped =
             p.cpu != q.cpu || (p.pc != q.pc && (p.pc % PAGE != q.pc % PAGE || p.bytes != q.bytes));
@@ -263,7 +278,11 @@ impl Traces {
         }
         cpu.remember(p);
         let is_store = |access: &Access| access.is_store;
-        let stores = match has_jumped || p.accesses().filter(is_store).eq(q.accesses().filter(is_store)) {
+        let is_hidden = [p, q].iter().any(|step| step.hides_sve_store()) && cpu.has_on_both_sides(&["z0"]);
+        let stores = match has_jumped
+            || is_hidden
+            || p.accesses().filter(is_store).eq(q.accesses().filter(is_store))
+        {
             true => vec![],
             false => differing_stores(&p.stored(), &q.stored()),
         };

@@ -29,6 +29,8 @@ exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HEDDLE_ROOM_TAP="$LD_PRELOAD" \
     ${HEDDLE_TAP_HOLDS+HEDDLE_TAP_HOLDS="$HEDDLE_TAP_HOLDS"} \
     ${HEDDLE_TAP_CHARDEVS+HEDDLE_TAP_CHARDEVS="$HEDDLE_TAP_CHARDEVS"} \
     ${HEDDLE_TAP_VIRTIO_SERIAL+HEDDLE_TAP_VIRTIO_SERIAL="$HEDDLE_TAP_VIRTIO_SERIAL"} \
+    ${HEDDLE_TAP_SKIPS_TIMERS+HEDDLE_TAP_SKIPS_TIMERS="$HEDDLE_TAP_SKIPS_TIMERS"} \
+    ${HEDDLE_TAP_INITIAL_RAM+HEDDLE_TAP_INITIAL_RAM="$HEDDLE_TAP_INITIAL_RAM"} \
     MALLOC_PERTURB_="$MALLOC_PERTURB_" GLIBC_TUNABLES="$GLIBC_TUNABLES" QEMU_MODULE_DIR="$(cat "$here/modules")" \
     unshare --user --map-root-user --mount --pid --ipc --uts --net --fork --kill-child=KILL \
     "$(cat "$here/heddle")" enter-room "$here" "$PWD" "$(cat "$here/program")" "$@"

@@ -11,14 +11,13 @@
 use crate::disk_image::DiskImage;
 use crate::qemu::process::option_value;
 use crate::qemu::snapshot::qcow2::{NewSnapshot, Qcow2};
-use crate::qemu::snapshot::{Root, VM_STATE, restore, write_overlay, write_vm_state};
+use crate::qemu::snapshot::{Restore, VM_STATE, restore, write_overlay, write_vm_state};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use heddle_link::socket_path::SocketPath;
 use heddle_link::temporary::Temporary;
 use heddle_proto::qemu::QemuSpec;
 use heddle_qemu::recorded;
-use heddle_replay_engine::page_tree::BlockSource;
 use std::fs::File;
 use std::path::{Component, Path, PathBuf};
 
@@ -113,13 +112,9 @@ impl Scratch {
         Ok(scratch)
     }
 
-    /// Creates the directory for a replay from stored contents. If `root` is given, restores that snapshot as
+    /// Creates the directory for a replay from stored contents. If `start` is given, restores that snapshot as
     /// well.
-    pub fn for_replay(
-        spec: &QemuSpec,
-        contents: &Contents,
-        root: Option<(&Root, &mut dyn BlockSource)>,
-    ) -> Result<Scratch> {
+    pub fn for_replay(spec: &QemuSpec, contents: &Contents, start: Option<Restore>) -> Result<Scratch> {
         let mut scratch = Scratch::new(spec)?;
         let write = |path: &Path, bytes: &[u8]| {
             std::fs::write(path, bytes).with_context(|| format!("cannot write {}", path.display()))
@@ -137,10 +132,10 @@ impl Scratch {
         for (path, disk) in scratch.bases.iter().zip(&spec.disks) {
             check_base(path, &disk.format)?;
         }
-        match root {
+        match start {
             None => scratch.write_initial_images(spec, contents.state.as_deref())?,
-            Some((root, source)) => {
-                restore(root, source, spec, &scratch.bases, &scratch.vm_state(), &scratch.overlays)?;
+            Some(start) => {
+                restore(start, spec, &scratch.bases, &scratch.vm_state(), &scratch.overlays)?;
             }
         }
         Ok(scratch)
@@ -172,6 +167,17 @@ impl Scratch {
         }
         self.has_firmware = true;
         Ok(dir)
+    }
+
+    /// Makes QEMU prefer the firmware files also to those of a wrapper, whose `-L` options come first. QEMU looks in its working
+    /// directory before any other.
+    pub fn link_firmware(&self, files: &[(String, Bytes)]) -> Result<()> {
+        // A recording is untrusted, and `LD_LIBRARY_PATH` can include the working directory.
+        for (name, _) in files.iter().filter(|(name, _)| name.contains(['.', '-']) && !name.contains(".so")) {
+            std::fs::hard_link(self.path().join(FIRMWARE).join(name), self.path().join(name))
+                .with_context(|| format!("cannot link the firmware {name:?}"))?;
+        }
+        Ok(())
     }
 
     /// Writes the VM state file and the disk overlays. If `state` is given, each of them gets a snapshot for

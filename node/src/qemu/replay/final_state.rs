@@ -1,6 +1,7 @@
 //! Compares the RAM and registers that the tap reports when QEMU exits (`node/tap/final_state.rs`).
 
-use crate::qemu::registers::{parse_registers, split_cpus};
+use crate::qemu::registers::{are_equal, numbers, parse_registers, split_cpus};
+use crate::qemu::snapshot::difference::FIRMWARE_TABLES;
 use heddle_proto::Hash;
 use std::collections::BTreeMap;
 
@@ -25,19 +26,13 @@ impl FinalState {
     pub(super) fn parse(text: &str, arch: &str) -> FinalState {
         let (ram, cpus) = text.split_at(text.find("CPU#").unwrap_or(text.len()));
         let blocks = ram.lines().filter_map(|line| line.strip_prefix("RAM ")?.split_once(' '));
-        // These blocks hold the tables of fw_cfg, which a guest cannot write, and can use only after it has copied them.
-        let blocks = blocks.filter(|(_, name)| !name.starts_with("/rom@"));
+        let blocks = blocks.filter(|(_, name)| !name.starts_with(FIRMWARE_TABLES));
         let ram = blocks.map(|(hash, name)| (name.into(), hash.into())).collect();
         let mut registers: BTreeMap<_, Vec<String>> = BTreeMap::new();
         for (cpu, dump) in split_cpus(cpus).into_iter().enumerate().filter(|_| KNOWN_DUMPS.contains(&arch)) {
             // A CPU that has work leaves its halt at a moment that is not logged, as in the digest of a snapshot.
             for (name, value) in parse_registers(dump).into_iter().filter(|(name, _)| name != "HLT") {
-                // Other words explain the numbers, and differ between versions.
-                let numbers = value.split(' ').filter(|word| {
-                    !word.is_empty()
-                        && word.bytes().all(|byte| byte.is_ascii_hexdigit() || b":x".contains(&byte))
-                });
-                registers.entry((cpu, name)).or_default().extend(numbers.map(String::from));
+                registers.entry((cpu, name)).or_default().extend(numbers(&value).map(String::from));
             }
         }
         FinalState { ram, registers }
@@ -100,7 +95,10 @@ impl FinalState {
     pub(super) fn differences(&self, found: &FinalState) -> Vec<String> {
         let has_cpus = self.registers.keys().any(|(cpu, _)| *cpu > 0);
         let registers = self.registers.iter().filter_map(|(key @ (cpu, name), value)| {
-            let other = found.registers.get(key).filter(|other| *other != value)?;
+            let differs = |other: &&Vec<String>| {
+                !are_equal(other.iter().map(AsRef::as_ref), value.iter().map(AsRef::as_ref))
+            };
+            let other = found.registers.get(key).filter(differs)?;
             let cpu = if has_cpus { format!("hart {cpu} ") } else { String::new() };
             Some(format!("{cpu}{name} {} / {}", value.join(" "), other.join(" ")))
         });

@@ -23,6 +23,8 @@ pub(super) enum Gap {
     OverwrittenDiskWrites,
     SharedFolders,
     Roles,
+    DeviceTree,
+    UnsharedFields,
 }
 
 impl Gap {
@@ -46,6 +48,8 @@ impl Gap {
             Gap::OverwrittenDiskWrites => "overwritten disk writes",
             Gap::SharedFolders => "writes to shared folders",
             Gap::Roles => "thread roles",
+            Gap::DeviceTree => "the generated device tree",
+            Gap::UnsharedFields => "device fields that only one release has",
         }
     }
 }
@@ -67,6 +71,7 @@ pub(super) fn of_devices(span: &QemuSpan) -> Vec<Gap> {
         has_network(&spec.arguments).then_some(Gap::Packets),
         (!spec.disks.is_empty()).then_some(disks),
         has_shared_folders(&spec.arguments).then_some(Gap::SharedFolders),
+        (!span.initial_pages().is_empty()).then_some(Gap::DeviceTree),
     ];
     gaps.into_iter().flatten().collect()
 }

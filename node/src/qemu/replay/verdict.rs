@@ -9,14 +9,16 @@ use crate::error::Inconclusive;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::ring::Stage;
 use crate::qemu::process::{CLOSING_TIMEOUT, exit_code};
-use crate::qemu::registers::parse_pc;
+use crate::qemu::registers::{parse_pc, without_resume_flag};
 use crate::qemu::snapshot::difference::abridge;
 use crate::qemu::snapshot::{Tracker, capture};
 use crate::qemu::span::ending::{Cause, Produced};
-use crate::qemu::span::{DIFFERENCES_SHOWN, QemuSpan, RunningReplay};
-use anyhow::{Context, Result, anyhow};
+use crate::qemu::span::launch::RunningReplay;
+use crate::qemu::span::{DIFFERENCES_SHOWN, QemuSpan};
+use anyhow::{Context, Result, anyhow, bail};
 use heddle_proto::verdict::{CRASH, Proof, Side};
 use heddle_proto::{Divergence, DivergenceKind, Hash, Outcome, Position, Verdict};
+use heddle_qemu::adaptation::Unadaptable;
 use heddle_qemu::capabilities::Quirk;
 use heddle_qemu::vmstate::COVERAGE;
 use serde_json::json;
@@ -199,6 +201,7 @@ impl Judge<'_, '_> {
         let captured =
             capture(&mut Tracker::default(), VM_STATE_CHECK, &scratch.vm_state(), &scratch.overlays)?;
         self.gaps.remove(&Gap::FinalState);
+        self.gaps.extend(span.adaptation(self.build).map(|_| Gap::UnsharedFields));
         // The digests can differ although a direct comparison of the two states finds no difference. Either QEMU has
         // rewritten its flash, or an older release of Heddle computed the recorded digest in another way.
         let differs = match digest == captured.digest() {
@@ -231,6 +234,8 @@ impl Judge<'_, '_> {
             (DivergenceKind::LogLeftOver, format!("an earlier exit with code {}", exit_code(status)))
         } else if self.is_crash_of_candidate(exit_code(status)) {
             (DivergenceKind::WrongKind, format!("{CRASH}{}", output.trim()))
+        } else if !has_run && self.span.adaptation(self.build).is_some() {
+            bail!(Unadaptable(format!("QEMU exited: {}", output.trim())));
         } else {
             return Err(self.span.blame_snapshot(anyhow!("QEMU exited during the replay: {output}")));
         };
@@ -242,13 +247,15 @@ impl Judge<'_, '_> {
     }
 
     /// Returns whether a QEMU other than the recording's has crashed. If a snapshot may be at fault instead, the replay is
-    /// first repeated from power-on.
+    /// first repeated from power-on. Another release may never get here from there.
     fn is_crash_of_candidate(&self, code: u16) -> bool {
         let manifest = &self.span.manifest;
+        let has_resumed =
+            self.span.adaptation(self.build).is_some() && self.tracer.icount > self.span.from.icount;
         CRASH_SIGNALS.contains(&(i32::from(code) - 128))
             && !self.build.has_name(&manifest.build)
             && self.span.plugin.is_none()
-            && (self.span.start.is_none() || manifest.is_tail)
+            && (self.span.start.is_none() || manifest.is_tail || has_resumed)
     }
 
     fn compare_exit_code(&mut self, found: u16) -> Difference {
@@ -265,9 +272,13 @@ impl Judge<'_, '_> {
     fn compare_final_state(&mut self) -> Difference {
         let ending = self.span.included_ending()?;
         let recorded = ending.state.as_deref()?;
-        let mut expected = FinalState::parse(recorded, &self.build.arch);
+        let parse = |dump: &str| match self.span.adaptation(self.build) {
+            Some(_) => FinalState::parse(&without_resume_flag(dump), &self.build.arch),
+            None => FinalState::parse(dump, &self.build.arch),
+        };
+        let mut expected = parse(recorded);
         let replayed = self.tracer.output.final_state.as_deref()?;
-        let mut found = FinalState::parse(replayed, &self.build.arch);
+        let mut found = parse(replayed);
         found.add_unnamed_ram(replayed, &expected);
         let mut differs = vec![];
         // A snapshot omits these flags, so only a replay from power-on has them.
@@ -350,10 +361,15 @@ impl Judge<'_, '_> {
         if verdict.is_match() {
             gaps.union(&tracer.output.gaps).for_each(|gap| verdict.add_not_compared(gap.name()));
             if !unshared_fields.is_empty() {
-                let fields = abridge(Vec::from_iter(unshared_fields), DIFFERENCES_SHOWN)
-                    .join(" + ")
-                    .replace([',', ';'], " ");
-                verdict.add_not_compared(&format!("saved fields that only one build has ({fields})"));
+                verdict.add_not_compared(&format!(
+                    "saved fields that only one build has ({})",
+                    list(unshared_fields)
+                ));
+            }
+            let defaults = span.changed_defaults().iter().filter(|field| field.is_shared());
+            let paths = Vec::from_iter(defaults.map(|field| field.path.replace('#', " ")));
+            if !paths.is_empty() {
+                verdict.add_not_compared(&format!("fields that differ from power-on ({})", list(paths)));
             }
         }
         Ok((
@@ -361,6 +377,11 @@ impl Judge<'_, '_> {
             Produced { writes: tracer.output.unrecorded, state: tracer.output.final_state, exit_code },
         ))
     }
+}
+
+/// Formats `fields` for one item of what was not compared.
+fn list(fields: impl IntoIterator<Item = String>) -> String {
+    abridge(Vec::from_iter(fields), DIFFERENCES_SHOWN).join(" + ").replace([',', ';'], " ")
 }
 
 fn is_riscv(build: &QemuBuild) -> bool {

@@ -3,14 +3,18 @@
 use crate::qemu::snapshot::{Root, get_blob};
 use anyhow::{Result, anyhow};
 use heddle_proto::Hash;
-use heddle_qemu::vmstate::{self, PAGE, VmState, WithoutRam};
+use heddle_qemu::adaptation::fields::{DifferingField, Fields, differing_fields};
+use heddle_qemu::vmstate::{self, Naming, PAGE, VmState, WithoutRam};
 use heddle_replay_engine::page_tree::{BlockSource, PageTree};
-use std::collections::BTreeMap;
 
 /// The size of the largest field whose value is shown in full.
 const SHOWN_BYTES: usize = 8;
 /// The size of a table with one bit for each VLAN.
 const VLAN_FILTER_BYTES: usize = 512;
+
+/// The start of the names of the RAM blocks with the tables of fw_cfg. A guest cannot write them, and can use them only after it
+/// has copied them.
+pub(crate) const FIRMWARE_TABLES: &str = "/rom@";
 
 /// The value of a field that a snapshot lacks.
 pub(crate) const ABSENT: &str = "none";
@@ -62,9 +66,18 @@ fn devices(root: &Root, source: &mut dyn BlockSource) -> Result<Vec<u8>> {
 }
 
 /// Returns all fields that the snapshot's digest covers, keyed by path.
-pub fn fields(root: &Root, source: &mut dyn BlockSource) -> Result<BTreeMap<String, Vec<u8>>> {
+pub fn fields(root: &Root, source: &mut dyn BlockSource) -> Result<Fields> {
+    named_fields(root, source, Naming::Described)
+}
+
+/// Like [`fields`], with paths that are the same in every release of QEMU.
+pub(crate) fn indexed_fields(root: &Root, source: &mut dyn BlockSource) -> Result<Fields> {
+    named_fields(root, source, Naming::Indexed)
+}
+
+fn named_fields(root: &Root, source: &mut dyn BlockSource, naming: Naming) -> Result<Fields> {
     let stream = devices(root, source)?;
-    let state = VmState::parse(&stream)?;
+    let state = VmState::parse_with(&stream, naming)?;
     Ok(state.covered().map(|(path, bytes)| (path.to_string(), bytes.to_vec())).collect())
 }
 
@@ -93,9 +106,9 @@ pub fn page_hashes(bytes: u64, tree: Hash, source: &mut dyn BlockSource) -> Resu
 
 /// Compares two snapshots. `source` must provide the blocks of both.
 pub fn difference(a: &Root, b: &Root, source: &mut dyn BlockSource) -> Result<Difference> {
-    let mut found = Difference::default();
-    let device_leaves_differ = a.leaves != b.leaves;
-    if device_leaves_differ {
+    let mut found = storage_difference(a, b, source)?;
+    if a.leaves != b.leaves {
+        let missing_blocks = std::mem::take(&mut found.fields);
         let x = fields(a, source)?;
         let y = fields(b, source)?;
         for path in x.keys().chain(y.keys().filter(|path| !x.contains_key(*path))) {
@@ -105,10 +118,35 @@ pub fn difference(a: &Root, b: &Root, source: &mut dyn BlockSource) -> Result<Di
                 found.fields.push((path.clone(), format_value(x, y), format_value(y, x)));
             }
         }
-        for (name, hash) in a.leaves.iter().filter(|(name, _)| name.starts_with("disk")) {
-            if b.leaves.get(name) != Some(hash) {
-                found.disks.push(name.clone());
-            }
+        found.fields.extend(missing_blocks);
+    }
+    Ok(found)
+}
+
+/// Like [`difference`], for snapshots of two releases of QEMU. Omits the differences that the machines had at
+/// power-on.
+pub(crate) fn shared_difference(
+    a: &Root,
+    b: &Root,
+    source: &mut dyn BlockSource,
+    initial: &[DifferingField],
+) -> Result<Difference> {
+    let mut found = storage_difference(a, b, source)?;
+    found.pages.retain(|(block, _)| !block.starts_with(FIRMWARE_TABLES));
+    let differing = differing_fields(indexed_fields(a, source)?, indexed_fields(b, source)?, initial);
+    let line = |DifferingField { path, values: [x, y] }| {
+        (path, format_value(x.as_ref(), y.as_ref()), format_value(y.as_ref(), x.as_ref()))
+    };
+    found.fields = differing.into_iter().map(line).collect();
+    Ok(found)
+}
+
+/// Compares the disks and the RAM of two snapshots. Lists a RAM block that `b` lacks as a field.
+fn storage_difference(a: &Root, b: &Root, source: &mut dyn BlockSource) -> Result<Difference> {
+    let mut found = Difference::default();
+    for (name, hash) in a.leaves.iter().filter(|(name, _)| name.starts_with("disk")) {
+        if b.leaves.get(name) != Some(hash) {
+            found.disks.push(name.clone());
         }
     }
     for (name, bytes, tree) in &a.ram {
