@@ -11,6 +11,7 @@ mod group;
 pub use baseline::Baseline;
 
 use heddle_proto::finding::{Cause, Classification, Finding, Occurrence};
+use heddle_proto::qemu::is_other_release;
 use heddle_proto::report::{HuntResult, Interval, ReplayReport};
 use heddle_proto::wire::JobOutcome;
 use heddle_proto::{Divergence, DivergenceKind, Hash, RecordingId};
@@ -151,13 +152,14 @@ impl Analysis {
         replays.sort_by(|a, b| (a.instructions, &a.job).cmp(&(b.instructions, &b.job)));
         // If no finding has been accepted, analyze only the first divergence of each replay. Otherwise
         // analyze every divergence, so that an accepted divergence cannot hide a new one later in the
-        // recording.
-        let per_replay = if baseline.is_empty() { 1 } else { usize::MAX };
+        // recording. Another release of QEMU is expected to have several changes, which are accepted together.
         let mut cases = vec![];
         for (index, replay) in replays.iter().enumerate() {
             let is_incompatible = incompatible
                 .iter()
                 .any(|(build, against)| *build == replay.build && *against == replay.against);
+            let is_first_enough = baseline.is_empty() && !is_other_release(&replay.build, &replay.against);
+            let per_replay = if is_first_enough { 1 } else { usize::MAX };
             for (from_icount, divergence) in replay.divergences.iter().take(per_replay) {
                 let icount = divergence.position.icount;
                 let evidence = cause::evidence(divergence, replay.digests.get(from_icount), &replay.against);

@@ -131,10 +131,9 @@ pub fn unconfirmed(divergence: &Divergence, step: &Step, error: &str, is_incompa
 /// if another build cannot replay it.
 pub fn with_substitute(judgement: Judgement, recorded: &str, substitute: &str) -> Judgement {
     let remark = substitute_remark(recorded, substitute);
-    match (judgement.conclusion, judgement.reason) {
-        (Conclusion::Unreplayable, _) => Judgement::missing_emulator(&format!("{remark}, and diverged")),
-        (conclusion, Some(reason)) => Judgement::new(conclusion, format!("{reason}; {remark}")),
-        (conclusion, None) => Judgement::new(conclusion, remark),
+    match judgement.conclusion {
+        Conclusion::Unreplayable => Judgement::missing_emulator(&format!("{remark}, and diverged")),
+        _ => judgement.with_remark(&remark),
     }
 }
 

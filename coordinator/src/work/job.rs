@@ -5,7 +5,7 @@ mod snapshot_check;
 
 use crate::work::confirm::INCONCLUSIVE_RETRIES;
 use crate::work::spec::{JobSpec, Submission};
-use heddle_proto::qemu::{BROUGHT, BUILD_PREFIX};
+use heddle_proto::qemu::{BROUGHT, BUILD_PREFIX, is_other_release};
 use heddle_proto::report::{Explanation, JobResult, Judgement};
 use heddle_proto::verdict::{TaskResult, Verdict};
 use heddle_proto::wire::Phase;
@@ -333,6 +333,11 @@ impl Job {
         if self.is_following() { &self.against } else { &self.build }
     }
 
+    /// Returns whether the candidate is another release of QEMU than the one that made the recording.
+    pub fn is_on_other_release(&self) -> bool {
+        is_other_release(&self.build, &self.against)
+    }
+
     /// Returns whether QEMU made the recording.
     pub fn is_qemu(&self) -> bool {
         is_qemu(self.recorded_build())
@@ -433,9 +438,13 @@ impl Task {
         matches!(self.state, TaskState::Done | TaskState::Dropped)
     }
 
-    /// Returns whether the task has failed too often to be retried.
+    /// Returns whether the task has failed too often to be retried, or in a way that would only recur.
     pub fn has_failed(&self) -> bool {
-        self.failures >= FAILURES_MAX || self.inconclusive_attempts > INCONCLUSIVE_RETRIES
+        let is_unadaptable =
+            || Judgement::from_error(&self.error, false).is_some_and(|stated| stated.is_unadaptable());
+        self.failures >= FAILURES_MAX
+            || self.inconclusive_attempts > INCONCLUSIVE_RETRIES
+            || (self.is_incompatible && is_unadaptable())
     }
 
     /// Returns whether the task's replay matched, or `None` if the task has no replay verdict.

@@ -6,7 +6,7 @@
 
 use crate::work::confirm::{self, Confirmation, Step};
 use crate::work::job::{Job, JobKind, JobState, Task, TaskState, Work};
-use heddle_proto::report::{Conclusion, JobResult, Judgement};
+use heddle_proto::report::{Conclusion, JobResult, Judgement, compared_instructions, compared_share};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::{JobOutcome, Phase};
 
@@ -17,7 +17,7 @@ const EARLIER_COVERAGE: [&str; 2] = ["ram by page", "icount"];
 pub fn advance(job: &mut Job) {
     job.merge_waiting_spans();
     let spans = job.span_count();
-    if !job.tasks[..spans].iter().all(Task::has_ended) {
+    if !job.tasks[..spans].iter().all(Task::has_ended) || job.retry_first_difference() {
         return;
     }
     // Visit every span even if an earlier one is undecided, so that the spans are confirmed in parallel.
@@ -37,12 +37,32 @@ pub fn advance(job: &mut Job) {
         } else {
             // Findings are computed from the spans' verdicts, so remove a divergence that the job does not stand by.
             (job.tasks[index].state, job.tasks[index].result) = (TaskState::Dropped, None);
-            if judgement.conclusion == Conclusion::Diverged {
-                judgement.reason.get_or_insert_with(|| format!("another span is {own}"));
-            }
         }
     }
+    let unjudged = |conclusion| judgements.iter().find(|other| other.conclusion == conclusion);
+    if judgement.conclusion == Conclusion::Diverged
+        && let Some(other) = unjudged(Conclusion::Inconclusive).or(unjudged(Conclusion::Unreplayable))
+    {
+        judgement = judgement.with_other_span(other);
+    }
+    if job.is_on_other_release() && judgement.conclusion != Conclusion::Match {
+        judgement = judgement.with_remark(&coverage(&job.tasks[..spans]));
+    }
     conclude(job, judgement);
+}
+
+/// Describes how many of a replay's `spans` have matched, and how much of the recording they have compared.
+fn coverage(spans: &[Task]) -> String {
+    let matched = spans.iter().filter(|task| task.is_match() == Some(true)).count();
+    // The first span of a recording that lacks its start has no start position.
+    let start = spans.first().map_or(0, |first| first.span.to_icount.saturating_sub(first.span.instructions));
+    let end = spans.last().map_or(0, |last| last.span.extended_to_power_on().instructions);
+    let compared = compared_instructions(spans.iter().filter_map(Task::verdict));
+    format!(
+        "{matched} of {} spans matched, and {}",
+        spans.len(),
+        compared_share(compared, end.saturating_sub(start))
+    )
 }
 
 /// Orders the judgements on a job's spans. The lowest becomes the judgement on the job.
@@ -80,8 +100,7 @@ pub fn conclude(job: &mut Job, mut judgement: Judgement) {
     job.outcome = outcome.into();
     job.state = JobState::Done;
     if outcome == JobOutcome::Error {
-        let incompatible =
-            judgement.conclusion == Conclusion::Unreplayable || judgement.is_missing_emulator();
+        let incompatible = judgement.needs_other_emulator();
         job.result = JobResult::Failed { error: judgement.to_string(), incompatible };
         job.state = JobState::Failed;
     }
@@ -97,7 +116,11 @@ pub fn judge_span(job: &mut Job, index: usize, skips_baseline: bool) -> Option<J
             // Another task replays this span, and has the judgement.
             return Some(Conclusion::Match.into());
         }
-        let stated = Judgement::from_error(&task.error, false).and_then(|judgement| judgement.reason);
+        let stated = Judgement::from_error(&task.error, false);
+        if stated.as_ref().is_some_and(Judgement::is_unadaptable) {
+            return stated;
+        }
+        let stated = stated.and_then(|judgement| judgement.reason);
         let reason = format!("a span has no verdict: {}", stated.as_ref().unwrap_or(&task.error));
         return Some(Judgement::new(Conclusion::Inconclusive, reason));
     };

@@ -5,9 +5,10 @@ use heddle_proto::verification::{FOLLOWER, VerificationState};
 
 const QEMU: &str = "qemu-own";
 const CANDIDATE: &str = "qemu-new";
+const RELEASES: [&str; 2] = ["qemu-arm-10.0.2-old", "qemu-arm-11.1.4-new"];
 
 fn offered() -> Vec<String> {
-    ["b", QEMU, CANDIDATE, FOLLOWER].map(String::from).into()
+    ["b", QEMU, CANDIDATE, FOLLOWER, RELEASES[0], RELEASES[1]].map(String::from).into()
 }
 
 /// Returns a scheduler with the job `j`, and two nodes that can run it.
@@ -28,7 +29,7 @@ fn take_over(job: &Job) -> Scheduler {
 }
 
 /// Runs the next task. `result` is `m` for a match, a digit for a divergence at that event, `?` for an inconclusive
-/// attempt, or `!` for a missing emulator. Returns the task and its node.
+/// attempt, `!` for a missing emulator, or `u` for a span that cannot be adapted. Returns the task and its node.
 fn run_next(s: &mut Scheduler, result: char) -> (v1::Task, &'static str) {
     let leased = ["one", "two"].into_iter().find_map(|node| Some((lease(s, node, &offered(), 0, 2)?, node)));
     let (task, node) = leased.expect("no task is waiting");
@@ -37,6 +38,7 @@ fn run_next(s: &mut Scheduler, result: char) -> (v1::Task, &'static str) {
         'm' => {}
         '?' => report.error = "inconclusive: the host is overloaded".into(),
         '!' => (report.error, report.incompatible) = ("no such QEMU".into(), true),
+        'u' => (report.error, report.incompatible) = (Judgement::unadaptable("no").to_string(), true),
         event => {
             let verdict = diverged_at(event.to_digit(10).unwrap().into());
             report.verdict = serde_json::to_vec(&TaskResult::Replay(verdict)).unwrap().into();
@@ -253,5 +255,29 @@ fn only_the_nearest_build_substitutes_and_only_for_the_recordings_own() {
         let leased =
             offers.into_iter().find(|build| lease(&mut s, build, &[build.to_string()], 0, 2).is_some());
         assert_eq!(leased, expected, "{offers:?}");
+    }
+}
+
+#[test]
+fn another_release_gets_no_retries_and_starts_at_power_on_only_for_its_first_difference() {
+    // The results are those of three spans, and then of the further replays.
+    for (results, outcome, from_power_on, remark) in [
+        ("mum", "error", 0, "inconclusive: cannot adapt"),
+        ("m1mm", "match", 1, "matched from power-on"),
+        ("u1m1m", "diverged", 0, "another span is inconclusive: cannot adapt"),
+        ("m111m1m", "diverged", 1, "1 of 3 spans matched"),
+    ] {
+        let mut s = start(JobKind::Replay, RELEASES[0], RELEASES[1], 3);
+        results.chars().for_each(|result| drop(run_next(&mut s, result)));
+        let job = &s.jobs["j"];
+        assert_eq!(job.outcome, outcome, "{results}");
+        assert_eq!(
+            job.tasks.iter().filter(|task| task.snapshot_attempt.is_some()).count(),
+            from_power_on,
+            "{results}"
+        );
+        let judgement = crate::work::summary::judgement(job).unwrap();
+        assert!(judgement.to_string().contains(remark), "{results}: {judgement}");
+        assert_eq!(judgement.needs_other_emulator(), outcome == "error", "{results}");
     }
 }

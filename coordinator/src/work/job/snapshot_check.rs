@@ -34,9 +34,21 @@ pub struct SnapshotAttempt {
 impl Job {
     /// Returns whether a divergence in this job must be confirmed by a replay from power-on. A hunt against
     /// another build needs no confirmation, because both builds start from the same snapshot, so a faulty
-    /// snapshot affects both alike.
+    /// snapshot affects both alike. For another release of QEMU, see [`Job::retry_first_difference`].
     pub fn needs_snapshot_check(&self) -> bool {
-        self.build.starts_with(BUILD_PREFIX) && (self.kind == JobKind::Replay || self.is_unchanged())
+        self.build.starts_with(BUILD_PREFIX)
+            && (self.kind == JobKind::Replay || self.is_unchanged())
+            && !self.is_on_other_release()
+    }
+
+    /// Requeues the first span that has not matched on another release of QEMU, as a replay from power-on. Returns false if
+    /// that is not needed. Such a replay says nothing about a later span, because it would show the first difference again.
+    pub fn retry_first_difference(&mut self) -> bool {
+        let is_needed = self.is_on_other_release();
+        let first = self.tasks.iter_mut().find(|task| task.is_match() != Some(true));
+        let Some(task) = first.filter(|_| is_needed) else { return false };
+        let Some(verdict) = task.verdict().cloned() else { return false };
+        task.retry_from_power_on(&verdict, &task.node.clone(), task.elapsed_us)
     }
 
     /// Returns whether a span has failed from its snapshot but matched from power-on, on the recording's own emulator.
