@@ -197,7 +197,7 @@ pub fn judgement_of(error: &anyhow::Error) -> Option<Judgement> {
 /// Returns the exit code of a replay that is inconclusive, or unreplayable on a candidate.
 pub fn judgement_code(judgement: &Judgement) -> u8 {
     match judgement.conclusion {
-        Conclusion::Inconclusive if !judgement.is_missing_emulator() => TIMEOUT,
+        Conclusion::Inconclusive if !judgement.needs_other_emulator() => TIMEOUT,
         _ => INCOMPATIBLE,
     }
 }

@@ -108,6 +108,11 @@ pub struct Rerun {
     /// With this option, the new recording does not inherit the original's attached symbol files.
     #[arg(long, value_name = "NAME=FILE")]
     pub with: Vec<String>,
+    /// Run the guests on this QEMU, with their recorded machine type.
+    ///
+    /// EMULATOR is a version listed by `heddle get nodes -o wide`. The embedded cluster also accepts a path.
+    #[arg(long, value_name = "EMULATOR")]
+    pub against: Option<String>,
     /// Set a label on the new recordings, which also inherit the labels of the originals (repeatable).
     #[arg(long = "label", value_name = "KEY=VALUE")]
     pub labels: Vec<String>,

@@ -151,6 +151,9 @@ pub struct Hunt {
     /// The instructions end at the first other difference, or else start at the beginning of the recording.
     #[arg(long, value_name = "COUNT", value_parser = values::hunt_budget, requires = "against", conflicts_with_all = ["with", "log"])]
     pub budget: Option<u32>,
+    /// Skip the spans that end before this position, such as 400M.
+    #[arg(long, value_name = "POSITION", requires = "against", conflicts_with_all = ["selector", "with", "log"])]
+    pub from: Option<PositionArg>,
     /// The additional symbols.
     #[command(flatten)]
     pub symbols: super::ExtraSymbols,

@@ -23,6 +23,7 @@ use crate::output::{self, counted, grouped, links, plain};
 use crate::work::batch::judgement::{self, ErrorView};
 use crate::work::batch::junit::{self, Case};
 use crate::work::locate::{self, Point};
+use crate::work::other_release;
 use anyhow::{Context, Result};
 use heddle_coordinator_client::JobSpec;
 use heddle_proto::report::{Conclusion, Judgement, ReplayReport, WithJudgement};
@@ -78,6 +79,13 @@ pub async fn run(cluster: &Cluster, mut command: Replay, format: Format) -> Resu
             eprintln!("heddle: the recording is in progress, so only its committed part is replayed");
         }
         _ => {}
+    }
+    let against = command.against.as_deref();
+    if !command.is_local() && command.spans.is_none() && other_release::is_tested(&recording, against) {
+        let recordings = std::slice::from_ref(&recording);
+        other_release::add_snapshots(cluster, recordings, against, &command.scheduling, &mut command.timeout)
+            .await?;
+        command.spans = Some(u32::MAX);
     }
     let started = Instant::now();
     let result = match command.is_local() {

@@ -27,7 +27,7 @@ use heddle_proto::selector::Selector;
 use heddle_proto::wire::{BatchState, JobKind, RecordingState};
 use heddle_proto::{RecordingId, v1};
 use junit::{Case, CaseOutcome};
-use result::{Exemption, FinishedJob};
+use result::{Compared, Exemption, FinishedJob};
 use run_totals::RunTotals;
 use serde::Serialize;
 use std::collections::HashMap;
@@ -48,6 +48,8 @@ struct Summary<'a> {
     unreplayable: usize,
     /// The number of replays, hunts and reruns without a verdict: those that count as `failed`, and those that timed out.
     inconclusive: usize,
+    #[serde(flatten)]
+    compared: Option<Compared>,
     findings: Vec<FindingView<'a>>,
     /// The page in the web UI, if the cluster has a public URL.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -468,6 +470,7 @@ fn print_summary(id: &str, batch: &v1::BatchRow, totals: Totals, format: Format)
     let count = |conclusion| results.iter().filter(|job| job.has_conclusion(conclusion)).count();
     let unreplayable = count(Conclusion::Unreplayable);
     let inconclusive = count(Conclusion::Inconclusive) + timed_out;
+    let compared = Compared::sum(results);
     match format {
         Format::Json | Format::Yaml => {
             let findings = findings
@@ -484,6 +487,7 @@ fn print_summary(id: &str, batch: &v1::BatchRow, totals: Totals, format: Format)
                 failed,
                 unreplayable,
                 inconclusive,
+                compared,
                 findings,
                 url: links::batch(id),
                 seconds,
@@ -518,8 +522,9 @@ fn print_summary(id: &str, batch: &v1::BatchRow, totals: Totals, format: Format)
                 0 => String::new(),
                 _ => format!("; {unreplayable} unreplayable, {inconclusive} inconclusive"),
             };
+            let share = compared.map(|compared| format!("; {compared}")).unwrap_or_default();
             output::line(format!(
-                "{findings}{id}: {}, {good} matched, {bad} diverged, {known}{failed} could not be verified, {seconds:.1} s{verdicts}",
+                "{findings}{id}: {}, {good} matched, {bad} diverged, {known}{failed} could not be verified, {seconds:.1} s{verdicts}{share}",
                 counted(batch.jobs, "recording")
             ))
         }

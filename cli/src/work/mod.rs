@@ -4,6 +4,7 @@ pub(crate) mod batch;
 pub(crate) mod findings;
 pub(crate) mod local_replay;
 pub(crate) mod locate;
+pub(crate) mod other_release;
 pub(crate) mod queries;
 pub(crate) mod series;
 pub mod verification;

@@ -270,7 +270,7 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "rerun",
-        effective: "--selector --dry-run --priority --with --label --fail-on --stall --timeout",
+        effective: "--selector --dry-run --priority --with --against --label --fail-on --stall --timeout",
         rules: &[
             warn("--junit", DRY_RUN, "there are no results to report"),
             warn("--slots", mode("without --selector or --repeat", "!--selector !--repeat"), ONE_TASK),
@@ -333,7 +333,7 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "hunt",
-        effective: "--selector --dry-run --priority --against --with --log --budget --timeout",
+        effective: "--selector --dry-run --priority --against --with --log --budget --from --timeout",
         rules: &[
             warn("--label", mode("without --against FILE", "!--against~/"), "no emulator is uploaded"),
             refuse(
@@ -343,6 +343,7 @@ pub(super) const TABLE: &[Entry] = &[
             ),
             warn("--slots", mode("with --with", "--with"), UNBATCHED_HUNT),
             warn("--slots", mode("with --log", "--log"), UNBATCHED_HUNT),
+            warn("--slots", mode("with --from", "--from"), UNBATCHED_HUNT),
         ],
     },
     Entry {

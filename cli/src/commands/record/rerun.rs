@@ -1,6 +1,7 @@
 //! `heddle rerun`: runs the guests of existing recordings again on the cluster, and records the new runs.
 
 use crate::args::{Format, Rerun};
+use crate::catalog::emulators;
 use crate::catalog::recordings::{self, Recording, parse_labels};
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{USAGE, coded};
@@ -22,6 +23,7 @@ pub async fn run(cluster: &Cluster, command: Rerun, format: Format) -> Result<u8
     if command.batch.dry_run {
         return recordings::print_dry_run(&selected, "run again", format);
     }
+    let against = resolve_candidate(cluster, &selected, command.against.clone()).await?;
     let guest = GuestPlan {
         labels: parse_labels(&command.labels)?,
         with: store_replacements(&cluster.store, &selected, &command.with).await?,
@@ -55,10 +57,31 @@ pub async fn run(cluster: &Cluster, command: Rerun, format: Format) -> Result<u8
     let runs = selected
         .iter()
         .flat_map(|recording| std::iter::repeat_n(recording, command.repeat.unwrap_or(1) as usize));
-    let entries = runs.map(|recording| Entry::new(recording, None)).collect();
+    let entries = runs.map(|recording| Entry::new(recording, against.as_deref())).collect();
     let options =
         WaitOptions { junit: command.junit.clone(), cancels_on_timeout: true, ..WaitOptions::default() };
     batch::run(cluster, plan, entries, selected, &options, format).await
+}
+
+/// Returns the name of the build that `--against` selects.
+async fn resolve_candidate(
+    cluster: &Cluster,
+    selected: &[Recording],
+    against: Option<String>,
+) -> Result<Option<String>> {
+    let Some(value) = &against else { return Ok(None) };
+    if let Some(builtin) = selected.iter().find(|recording| recording.manifest.qemu().is_none()) {
+        let name = plain(&builtin.manifest.name);
+        return Err(coded(
+            USAGE,
+            format!("--against applies only to guests of QEMU, but {name} ran on the built-in machine"),
+        ));
+    }
+    if value.contains('/') && !cluster.is_embedded() {
+        let text = "an uploaded QEMU can only replay; give it to a node with --qemu, and pass the version that `heddle get nodes -o wide` lists";
+        return Err(coded(USAGE, format!("--against {value}: {text}")));
+    }
+    emulators::resolve(cluster, against, &[]).await
 }
 
 /// Uploads the files of `--with`. Returns each uploaded file together with the name of the guest file that it

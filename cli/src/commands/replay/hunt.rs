@@ -11,8 +11,8 @@ use crate::exit::{DIVERGED, INCOMPATIBLE, OK, USAGE, coded};
 use crate::output::divergence::{Details, Range, Stop, debug_command, debug_icount, report_text};
 use crate::output::source::Source;
 use crate::output::{self, quoted};
-use crate::work::batch;
 use crate::work::locate::{self, Point};
+use crate::work::{batch, local_replay, other_release};
 use anyhow::Result;
 use heddle_coordinator_client::{JobSpec, Request};
 use heddle_proto::report::{
@@ -68,13 +68,24 @@ pub async fn run(cluster: &Cluster, mut command: Hunt, format: Format) -> Result
         store_symbol_files(cluster, &command.symbols, std::slice::from_ref(&recording)).await?;
     let overrides = store_overrides(cluster, &recording, &command).await?;
     let replaces_builtin_files = recording.manifest.builtin().is_some() && !overrides.is_empty();
-    let mut request = work(overrides).for_recording(&recording, against);
+    let mut timeout = command.timeout;
+    let mut work = work(overrides);
+    let mut from = 0;
+    if let Some(position) = &command.from {
+        from = local_replay::icount(cluster, &recording, position).await?;
+        let recordings = std::slice::from_ref(&recording);
+        other_release::add_snapshots(cluster, recordings, against, &command.batch.scheduling, &mut timeout)
+            .await?;
+        // A limit on the slots would make the hunt a batch, which has no start position.
+        work.slots = 0;
+    }
+    let mut request = work.for_recording(&recording, against);
     match &mut request {
-        Request::Job(job) => job.snapshots = budget,
+        Request::Job(job) => (job.snapshots, job.from_icount) = (budget, from),
         Request::Batch(plan, _) => plan.snapshots = budget,
     }
     let started = Instant::now();
-    let job = cluster.run_job(request, command.timeout, format).await;
+    let job = cluster.run_job(request, timeout, format).await;
     let job = job.map_err(|error| super::report_error(error, &command.recording, started, format))?;
     let judgement = Judgement::from_job(&job);
     let mut card = DivergenceReport::new(&job, started.elapsed().as_secs_f64())?;
@@ -101,8 +112,7 @@ pub async fn run(cluster: &Cluster, mut command: Hunt, format: Format) -> Result
     details.source = locate::source(cluster, Point { id: recording.id(), pc, icount }, &symbol_files).await;
     // An older cluster answers no queries, but the built-in machine's symbols can be read here.
     if details.source.has_failed && recording.manifest.builtin().is_some() && pc.is_some() {
-        let local =
-            crate::work::local_replay::open_with_symbols(cluster, &recording, &[], &command.symbols).await?;
+        let local = local_replay::open_with_symbols(cluster, &recording, &[], &command.symbols).await?;
         let located = heddle_node::query::span::locate(&local, pc, None, Default::default()).await;
         details.source = Source::new(located.ok().and_then(|located| located.at), vec![]);
     }
@@ -114,7 +124,9 @@ pub async fn run(cluster: &Cluster, mut command: Hunt, format: Format) -> Result
                 judgement: judgement.as_ref(),
             },
         )?,
-        _ => output::line(report_text(&card, &details, &command.recording, &override_options(&command)))?,
+        _ => {
+            output::line(report_text(&card, &details, &command.recording, &override_options(&command, from)))?
+        }
     }
     if let Some(judgement) = judgement.filter(|judgement| judgement.reason.is_some()) {
         output::eprint_line(format_args!(
@@ -198,9 +210,10 @@ fn events_in(interval: &Interval, log: &[Event]) -> Vec<EventLine> {
     inside.map(line).collect()
 }
 
-/// Formats `--with`, `--log` and `--budget` for the command line that repeats the hunt.
-fn override_options(command: &Hunt) -> String {
+/// Formats `--with`, `--log`, `--budget` and `--from` for the command line that repeats the hunt.
+fn override_options(command: &Hunt, from: u64) -> String {
     let with = command.with.iter().map(|argument| format!(" --with {}", quoted(argument)));
     let log = command.log.iter().map(|log| format!(" --log {}", quoted(log)));
-    with.chain(log).chain(command.budget.map(|budget| format!(" --budget {budget}"))).collect()
+    let budget = command.budget.map(|budget| format!(" --budget {budget}"));
+    with.chain(log).chain(budget).chain((from > 0).then(|| format!(" --from {from}"))).collect()
 }

@@ -5,7 +5,7 @@ use crate::catalog::recordings;
 use crate::cluster::{Cluster, user_work};
 use crate::exit::is_denied;
 use crate::work::batch::{self, WaitOptions, with_events};
-use crate::work::findings;
+use crate::work::{findings, other_release};
 use anyhow::Result;
 use heddle_coordinator_client::{Entry, JobSpec, Work};
 use heddle_proto::selector::Selector;
@@ -22,6 +22,12 @@ pub(super) async fn run(
         return recordings::print_dry_run(&selected, "replayed", format);
     }
     let against = command.against.as_deref();
+    let mut timeout = command.timeout;
+    let tests_release = command.spans.is_none()
+        && selected.iter().any(|recording| other_release::is_tested(recording, against));
+    if tests_release {
+        other_release::add_snapshots(cluster, &selected, against, &command.scheduling, &mut timeout).await?;
+    }
     // A replay stops at its first divergence, so an accepted divergence could hide a new one later in the
     // same recording. So if any findings are accepted, split each recording at every snapshot and replay each
     // section separately, unless the user chose the number of spans.
@@ -33,7 +39,7 @@ pub(super) async fn run(
             Err(error) if is_denied(&error) => false,
             accepted => !accepted?.is_empty(),
         };
-    let spans = if has_accepted { u32::MAX } else { command.spans.unwrap_or(0) };
+    let spans = if has_accepted || tests_release { u32::MAX } else { command.spans.unwrap_or(0) };
     let work = Work {
         max_failures: command.fail_fast.into(),
         ..user_work(JobSpec::Replay { spans }, &command.scheduling)
@@ -42,7 +48,7 @@ pub(super) async fn run(
     let options = WaitOptions {
         junit: command.junit.clone(),
         hunts: command.hunts,
-        timeout: command.timeout,
+        timeout,
         cancels_on_timeout: true,
         hides_progress: false,
         verifies_passing_runs: false,

@@ -7,14 +7,18 @@ use crate::args::Format;
 use crate::catalog::archive;
 use crate::catalog::listing::WHOLE_CLUSTER;
 use crate::catalog::recordings::Recording;
-use crate::exit::{DIVERGED, INCOMPATIBLE, OK, TIMEOUT, UNEXPECTED, coded, exit_code};
+use crate::exit::{DIVERGED, INCOMPATIBLE, OK, TIMEOUT, UNEXPECTED, coded, exit_code, judgement_code};
 use crate::output::divergence::{debug_command, debug_icount, noticed_at};
 use crate::output::{self, counted, grouped, links, plain};
+use crate::work::other_release;
 use anyhow::Result;
 use heddle_coordinator_client::Error as ClientError;
 use heddle_proto::archive::{Archived, MAINTAINER};
 use heddle_proto::finding::{Classification, Finding};
-use heddle_proto::report::{CANCELLED, Conclusion, DivergenceReport, JobResult, Judgement, ReplayReport};
+use heddle_proto::report::{
+    CANCELLED, Conclusion, DivergenceReport, JobResult, Judgement, ReplayReport, compared_instructions,
+    compared_share, verdict_of,
+};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::{JobKind, JobOutcome, JobState};
 use heddle_proto::{RecordingId, v1};
@@ -45,6 +49,8 @@ pub enum Exemption {
     Flaky,
     /// The emulator is unable to verify this kind of recording.
     Incompatible,
+    /// The findings have been accepted, but another span has no verdict on the candidate. The job has this exit code.
+    Incomplete(u8),
 }
 
 /// A finished job of a batch, with details of its recording.
@@ -57,6 +63,8 @@ pub struct FinishedJob {
     pub suite: Option<String>,
     /// The number of instructions in the recording.
     pub instructions: u64,
+    /// The number of those instructions that were compared, if the job replayed them on another release of QEMU.
+    pub compared_instructions: Option<u64>,
     /// The emulator build that made the recording.
     pub build: String,
     /// The emulator build that ran the job.
@@ -73,6 +81,35 @@ pub struct FinishedJob {
     pub source_text: String,
     /// The link to the divergence or the failed run, if the cluster has a public URL.
     pub url: Option<String>,
+}
+
+/// The extent of a batch's replays on another release of QEMU.
+#[derive(Clone, Copy, Serialize)]
+pub struct Compared {
+    compared_instructions: u64,
+    instructions: u64,
+}
+
+impl Compared {
+    /// Returns `None` if no job was such a replay.
+    pub fn sum(results: &[FinishedJob]) -> Option<Compared> {
+        let each = results.iter().filter_map(|job| {
+            Some(Compared {
+                compared_instructions: job.compared_instructions?,
+                instructions: job.instructions,
+            })
+        });
+        each.reduce(|a, b| Compared {
+            compared_instructions: a.compared_instructions.saturating_add(b.compared_instructions),
+            instructions: a.instructions.saturating_add(b.instructions),
+        })
+    }
+}
+
+impl std::fmt::Display for Compared {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&compared_share(self.compared_instructions, self.instructions))
+    }
 }
 
 /// One line of a batch's JSON output.
@@ -176,7 +213,14 @@ impl FinishedJob {
     pub fn new(job: &v1::JobRow, recording: Option<&Recording>) -> FinishedJob {
         let seconds = job.tasks.iter().map(|task| task.elapsed_us).sum::<u64>() as f64 / 1e6;
         let id = RecordingId::from_slice(&job.recording).unwrap_or_default();
-        let output = decode_output(job, seconds);
+        let output = decode_output(job, seconds).and_then(|output| match (&output, recording) {
+            (JobOutput::Ran(run), Some(recording))
+                if !job.against.is_empty() && job.against != recording.manifest.build =>
+            {
+                run.ensure_ran_on(&job.against).map(|()| output)
+            }
+            _ => Ok(output),
+        });
         let name = match &output {
             Ok(JobOutput::Ran(run)) => run.recorded.name.clone(),
             _ if id == RecordingId::default() && recording.is_none() => WHOLE_CLUSTER.into(),
@@ -200,7 +244,14 @@ impl FinishedJob {
             id,
             name,
             suite: recording.and_then(|recording| recording.manifest.labels.get("suite").cloned()),
-            instructions: recording.map_or(0, |recording| recording.row.committed_icount),
+            instructions: recording.map_or(0, |Recording { row, manifest }| {
+                row.committed_icount.saturating_sub(manifest.first_icount(&row.snapshots))
+            }),
+            compared_instructions: recording
+                .filter(|recording| {
+                    job.kind == JobKind::Replay && other_release::is_tested(recording, Some(&job.against))
+                })
+                .map(|_| compared_instructions(&Vec::from_iter(job.tasks.iter().filter_map(verdict_of)))),
             build: recording.map_or_else(String::new, |recording| recording.manifest.build.clone()),
             against: job.against.clone(),
             seconds,
@@ -226,7 +277,10 @@ impl FinishedJob {
         let all =
             |is: fn(&Finding) -> bool| !relevant.is_empty() && relevant.iter().all(|finding| is(finding));
         self.exemption = match () {
-            () if all(|finding| finding.is_known) => Some(Exemption::Accepted),
+            () if all(|finding| finding.is_known) => {
+                let other = self.judgement.as_ref().and_then(Judgement::other_span);
+                Some(other.map_or(Exemption::Accepted, |other| Exemption::Incomplete(judgement_code(&other))))
+            }
             () if all(|finding| finding.classification == Classification::Incompatible) => {
                 Some(Exemption::Incompatible)
             }
@@ -256,6 +310,7 @@ impl FinishedJob {
             Some(Exemption::Accepted) => return OK,
             Some(Exemption::Flaky) => return UNEXPECTED,
             Some(Exemption::Incompatible) => return INCOMPATIBLE,
+            Some(Exemption::Incomplete(code)) => return code,
             None => {}
         }
         let is_good = match &self.output {

@@ -1,8 +1,10 @@
 //! Describes the result of one run of a guest: `rerun`, or `record --repeat` on a cluster.
 
+use crate::exit::{INCOMPATIBLE, coded};
 use crate::output::{counted, plain};
 use crate::work::series;
-use heddle_node::guest::NO_EXIT_CODE;
+use anyhow::Result;
+use heddle_node::guest::{NO_EXIT_CODE, candidate_note};
 use heddle_proto::report::Judgement;
 use heddle_proto::run::{ChangedLines, ConsoleComparison, FailureKind, Recorded, RunDetails};
 use serde::Serialize;
@@ -33,6 +35,17 @@ impl RunResult {
     /// Returns the judgement on a rerun that has neither failed nor shown that it passed.
     pub fn inconclusive(&self) -> Option<Judgement> {
         Judgement::from_error(self.recorded.failure.as_ref()?, false)
+    }
+
+    /// Fails unless the node has confirmed that it ran the guest on the build `against`.
+    pub fn ensure_ran_on(&self, against: &str) -> Result<()> {
+        match self.details.iter().any(|details| details.notes.contains(&candidate_note(against))) {
+            true => Ok(()),
+            false => Err(coded(
+                INCOMPATIBLE,
+                "the guest ran on a node before release 0.8.0, which ignores --against; upgrade that node",
+            )),
+        }
     }
 
     /// Returns everything that is worth reporting about the run, or `None` if it passed without remarks. `next` is

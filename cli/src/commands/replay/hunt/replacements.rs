@@ -118,7 +118,7 @@ async fn advice(
             "the older recording {} has a different file. To compare with it, run: heddle hunt {}{}",
             name_and_id(older),
             older.id().short(),
-            override_options(command)
+            override_options(command, 0)
         ),
         None => "give a file that differs from the recorded one".into(),
     })
