@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
 
-const PC: &str = "-M pc,hpet=off -cpu max -m 16 -display none -vga none -nic none -serial stdio -no-reboot -icount shift=3 \
+pub const PC: &str = "-M pc,hpet=off -cpu max -m 16 -display none -vga none -nic none -serial stdio -no-reboot -icount shift=3 \
                   -bios guest.bin";
 /// A PC's firmware. It enters 32-bit mode with AVX, runs `CODE`, and resets the machine after that or an exception.
-const FIRMWARE: &str = r"
+pub const FIRMWARE: &str = r"
     .macro work; mov $5000, %ecx; 9: loop 9b; .endm
     .macro print; mov $0x3f8, %dx; out %al, %dx; .endm
     .code16; start: lgdtl %cs:gdt - start; lidtl %cs:idt - start; mov $1, %eax; mov %eax, %cr0
@@ -27,25 +27,30 @@ const NO_OUTW: Bug = Bug::Skips("address_space_stw");
 const WRONG_FSQRT: Bug = Bug::Calls("floatx80_sqrt", "floatx80_round_to_int");
 const BSWAP: &str = "mov $0x41000042, %eax; bswap %eax";
 
-struct Site {
+pub struct Site {
     embedded: Embedded,
-    dir: TempDir,
-    qemu: PathBuf,
+    pub dir: TempDir,
+    pub qemu: PathBuf,
 }
 
 impl Site {
-    fn new(qemu: impl Into<PathBuf>) -> Site {
+    pub fn new(qemu: impl Into<PathBuf>) -> Site {
         Site { embedded: Embedded::default(), dir: TempDir::new().unwrap(), qemu: qemu.into() }
     }
 
-    fn heddle(&self, line: &str) -> CommandOutput {
+    pub fn command(&self, line: &str) -> Command {
         let mut command = self.embedded.command_with_qemu(&self.qemu);
         command.current_dir(&self.dir).env("XDG_CACHE_HOME", self.dir.path().join("cache"));
-        run(command.args(line.split_whitespace()), b"")
+        command.args(line.split_whitespace());
+        command
+    }
+
+    pub fn heddle(&self, line: &str) -> CommandOutput {
+        run(&mut self.command(line), b"")
     }
 
     /// Assembles `guest.bin` with the tools that have this prefix.
-    fn assemble(&self, prefix: &str, source: &str) {
+    pub fn assemble(&self, prefix: &str, source: &str) {
         let tool = |name: &str, arguments: &str, input: &str| {
             let mut command = Command::new(format!("{prefix}{name}"));
             run(command.args(arguments.split(' ')).current_dir(&self.dir), input.as_bytes()).expect(0);
@@ -54,7 +59,7 @@ impl Site {
         tool("objcopy", "-O binary -j .text guest.o guest.bin", "");
     }
 
-    fn record_pc(&self, name: &str, qemu: &Path, code: &str) {
+    pub fn record_pc(&self, name: &str, qemu: &Path, code: &str) {
         self.assemble("", &FIRMWARE.replace("CODE", code));
         self.heddle(&format!("record qemu --name {name} --label suite=s -- {} {PC}", qemu.display()))
             .expect(0);
@@ -71,12 +76,12 @@ impl Site {
     }
 }
 
-fn newer_qemu(release: u32, arch: &str) -> PathBuf {
+pub fn newer_qemu(release: u32, arch: &str) -> PathBuf {
     root().join(format!("target/qemu{release}/qemu-system-{arch}"))
 }
 
 #[track_caller]
-fn assert_blames(report: &Value, instruction: &str, is_first: bool) {
+pub fn assert_blames(report: &Value, instruction: &str, is_first: bool) {
     assert!(report["finding"]["instruction"].as_str().unwrap().starts_with(instruction), "{report}");
     assert_eq!(report["explanation"]["is_first"], is_first, "{report}");
 }

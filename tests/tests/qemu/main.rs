@@ -36,3 +36,4 @@ mod roles;
 mod semihosting;
 mod startup;
 mod unreplayable_devices;
+mod upgrades;
