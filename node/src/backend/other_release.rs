@@ -11,8 +11,8 @@ use crate::error::{BrokenSnapshot, Unsupported};
 use crate::qemu::compare::{Side, releases};
 use crate::qemu::process::ExitedEarly;
 use crate::qemu::replay;
-use crate::qemu::span::QemuSpan;
 use crate::qemu::span::power_on::PowerOn;
+use crate::qemu::span::{QemuSpan, adaptation};
 use anyhow::{Result, anyhow, bail};
 use heddle_proto::qemu::MISSING_BUILD_REMEDY;
 use heddle_proto::report::Judgement;
@@ -58,13 +58,13 @@ pub(super) async fn or_unadaptable<F: Future<Output = Result<Replayed>>>(
 
 impl Recording {
     /// Returns `candidate` with its span adapted, if it is another release than the recording's.
-    pub(super) async fn adapted(&self, candidate: &Side, overrides: &Overrides) -> Result<Side> {
-        let mut adapted = candidate.clone();
-        if let Some(adaptation) = candidate.span.adaptation(&candidate.build) {
-            adaptation.reassign_warps(&mut adapted.span.events);
-            adapted.span.power_on = self.power_on(candidate, overrides).await?;
+    pub(super) async fn adapted(&self, mut candidate: Side, overrides: &Overrides) -> Result<Side> {
+        if let Some(adaptation) = adaptation(&self.manifest, &candidate.build) {
+            let power_on = self.power_on(&candidate, overrides).await?;
+            adaptation.reassign_warps(&mut candidate.span.events);
+            candidate.span.power_on = power_on;
         }
-        Ok(adapted)
+        Ok(candidate)
     }
 
     /// Replays the span of `candidate`. Fails with [`Unadaptable`] if the guest is not the reason why it has stopped.
@@ -74,7 +74,7 @@ impl Recording {
         overrides: &Overrides,
         control: &Control,
     ) -> Result<Replayed> {
-        let adapted = self.adapted(&candidate, overrides).await?;
+        let adapted = self.adapted(candidate.clone(), overrides).await?;
         let control = control.clone();
         let run = move || replay::replay(&adapted.span, &adapted.build, &control).map(|done| (done, adapted));
         let (replayed, adapted) = spawn_blocking(run).await??;

@@ -196,7 +196,7 @@ impl Backend for QemuBackend {
             }
             let candidate =
                 Side { span: span.clone().with_overrides(&context.store, &request.overrides).await?, build };
-            let candidate = recording.adapted(&candidate, &request.overrides).await?;
+            let candidate = recording.adapted(candidate, &request.overrides).await?;
             let baseline = Side { span, build: recording.faithful_qemu(&control).await? };
             // The candidate has matched the log, so only the recording's own build can say whether it differs elsewhere.
             let own = &recording.manifest.build;

@@ -398,11 +398,9 @@ impl QemuSpan {
         }
     }
 
-    /// Returns how the span must be adapted to replay on `build`, if that is another release than the recording's.
+    /// Returns the [`adaptation`] of the span's recording to `build`.
     pub(crate) fn adaptation<'a>(&'a self, build: &'a QemuBuild) -> Option<Adaptation<'a>> {
-        let recorded = Capabilities::of_recording(&self.manifest)?;
-        let candidate = build.capabilities().on_board(&self.manifest.qemu()?.machine_type);
-        is_other_release(&self.manifest.build, &build.name).then_some(Adaptation { recorded, candidate })
+        adaptation(&self.manifest, build)
     }
 
     /// Counts the events at the start of `log` that `build` would not read.
@@ -451,6 +449,13 @@ impl BlockSource for Overlay {
             |hash: &Hash| self.blocks.get(hash).map(|b| b.to_vec()).or_else(|| below.get(hash).cloned());
         hashes.iter().map(|hash| one(hash).ok_or_else(|| format!("block {hash} is missing"))).collect()
     }
+}
+
+/// Returns how `recording` must be adapted to replay on `build`, if that is another release than the recording's.
+pub(crate) fn adaptation<'a>(recording: &'a Manifest, build: &'a QemuBuild) -> Option<Adaptation<'a>> {
+    let recorded = Capabilities::of_recording(recording)?;
+    let candidate = build.capabilities().on_board(&recording.qemu()?.machine_type);
+    is_other_release(&recording.build, &build.name).then_some(Adaptation { recorded, candidate })
 }
 
 /// Fails if one of `events`, of which the first has the index `first`, cannot be replayed because it is undecoded.

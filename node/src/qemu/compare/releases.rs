@@ -20,27 +20,26 @@ const DEVICE_TREE_MAGIC: [u8; 4] = [0xd0, 0x0d, 0xfe, 0xed];
 /// The most pages that a generated device tree has.
 const DEVICE_TREE_PAGES: usize = 256;
 
-/// Compares the machines that the two sides create. Returns `None` if QEMU cannot save them.
-pub(crate) fn power_on(baseline: &Side, candidate: &Side) -> Result<Option<PowerOn>> {
-    let [a, b] =
-        [baseline, candidate].map(|side| Side { span: side.span.at_power_on(), build: side.build.clone() });
-    let Some((x, y)) = capture_both(&mut start(&a)?, &mut start(&b)?)? else { return Ok(None) };
+/// Compares the machines that the baseline `a` and the candidate `b` create. Both spans must start at power-on. Returns `None`
+/// if QEMU cannot save the machines.
+pub(crate) fn power_on(a: &Side, b: &Side) -> Result<Option<PowerOn>> {
+    let Some((x, y)) = capture_both(&mut start(a)?, &mut start(b)?)? else { return Ok(None) };
     let mut pages = vec![];
     // The tap needs QEMU's symbols to replace pages. Whether an uploaded build has them is unknown.
     if has_quirk(&a.span.manifest, Quirk::GeneratesDeviceTree) && (b.build.has_symbols || b.build.is_uploaded)
     {
-        compare_pages(&a, &b, &x, &y, |(block, offset), bytes, _| {
+        compare_pages(a, b, &x, &y, |(block, offset), bytes, _| {
             pages.push(InitialPage { block: block.clone(), offset: *offset, bytes: bytes.into() });
             true
         })?;
         // Any other page that differs is a real change, for example in the code that starts a kernel.
-        let mut trees = device_trees(&x, &a, &pages)?;
-        trees.extend(device_trees(&y, &b, &pages)?);
+        let mut trees = device_trees(&x, a, &pages)?;
+        trees.extend(device_trees(&y, b, &pages)?);
         pages.retain(|page| {
             trees.iter().any(|(block, range)| *block == page.block && range.contains(&page.offset))
         });
     }
-    let states = ResetStates { recorded: fields_of(&x, &a)?, candidate: fields_of(&y, &b)? };
+    let states = ResetStates { recorded: fields_of(&x, a)?, candidate: fields_of(&y, b)? };
     let changed_defaults = differing_fields(states.recorded.clone(), states.candidate.clone(), &[]);
     Ok(Some(PowerOn { states, changed_defaults, pages }))
 }
