@@ -61,7 +61,8 @@ impl Backend for QemuBackend {
     ) -> Result<Recorded> {
         let TaskContext { store, blocks, coordinator_address, .. } = &template.context;
         let name = &template.manifest.build;
-        let build = match rerun.against.filter(|_| !rerun.is_control) {
+        let candidate = rerun.against.filter(|_| !rerun.is_control);
+        let build = match candidate {
             Some(against) => template.context.installed_qemu(against).await,
             None => {
                 // Only the user of a plain `rerun` has not chosen the QEMU.
@@ -71,7 +72,7 @@ impl Backend for QemuBackend {
             }
         };
         let build = build.ok_or_else(|| {
-            let name = rerun.against.filter(|_| !rerun.is_control).unwrap_or(name);
+            let name = candidate.unwrap_or(name);
             Unsupported(format!(
                 "{name} is not installed on this node; an uploaded, imported or archived emulator can only replay"
             ))

@@ -344,7 +344,7 @@ impl Stepper {
         self.qmp.hmp("info registers -a")
     }
 
-    /// Like [`Stepper::all_registers`], but never returns the first read, because some releases set those bits at reset.
+    /// Like [`Stepper::all_registers`], but never returns the first read, in which QEMU 7.2's `mideleg` differs from that of later releases.
     pub(crate) fn comparable_registers(&mut self) -> Result<String> {
         if !std::mem::replace(&mut self.has_read_registers, true) {
             self.all_registers()?;

@@ -85,17 +85,16 @@ impl Adaptation<'_> {
 
     /// Returns whether the candidate would not read `first`, the first event of the log.
     pub fn omits(&self, first: &Event) -> bool {
-        self.recorded.has(Quirk::LogsStartTime)
-            && !self.candidate.has(Quirk::LogsStartTime)
-            && matches!(first.body, Body::Clock { clock: ClockKind::Host, .. })
+        self.is_gone(Quirk::LogsStartTime) && matches!(first.body, Body::Clock { clock: ClockKind::Host, .. })
     }
 
     /// Gives the clock warps that the vCPU thread has started to the main loop, if only that starts them in the candidate.
     pub fn reassign_warps(&self, events: &mut [Event]) {
-        let is_needed = self.recorded.has(Quirk::WarpsWhenSettingTimers)
-            && self.differs_in(Quirk::WarpsWhenSettingTimers);
+        if !self.is_gone(Quirk::WarpsWhenSettingTimers) {
+            return;
+        }
         let mut follows_start = false;
-        for event in events.iter_mut().filter(|_| is_needed) {
+        for event in events {
             let is_start =
                 event.role == Role::Vcpu && event.body == Body::Checkpoint(CheckpointKind::ClockWarpStart);
             if is_start
@@ -120,7 +119,7 @@ impl Adaptation<'_> {
         self.omitted_devices().for_each(|name| saved_state::remove_device(sections, name));
     }
 
-    /// Fails if [`Adaptation::convert`] would lose what the guest has changed in `state` since `reset`.
+    /// Fails if [`Adaptation::convert`] would omit a device whose fields in `state` differ from those in `reset`.
     pub fn check_snapshot(&self, state: &Fields, reset: &Fields) -> Result<(), Unadaptable> {
         let is_used = |name: &&str| {
             state.iter().any(|(path, value)| path.starts_with(name) && reset.get(path) != Some(value))
@@ -137,6 +136,10 @@ impl Adaptation<'_> {
 
     fn is_new(&self, quirk: Quirk) -> bool {
         self.candidate.has(quirk) && !self.recorded.has(quirk)
+    }
+
+    fn is_gone(&self, quirk: Quirk) -> bool {
+        self.recorded.has(quirk) && !self.candidate.has(quirk)
     }
 
     fn differs_in(&self, quirk: Quirk) -> bool {

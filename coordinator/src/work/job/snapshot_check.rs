@@ -42,11 +42,14 @@ impl Job {
     }
 
     /// Requeues the first span that has not matched on another release of QEMU, as a replay from power-on. Returns false if
-    /// that is not needed. Such a replay says nothing about a later span, because it would show the first difference again.
+    /// that is not needed. Later spans are not requeued, because their replays would only show the first difference again.
     pub fn retry_first_difference(&mut self) -> bool {
-        let is_needed = self.is_on_other_release();
-        let first = self.tasks.iter_mut().find(|task| task.is_match() != Some(true));
-        let Some(task) = first.filter(|_| is_needed) else { return false };
+        if !self.is_on_other_release() {
+            return false;
+        }
+        let Some(task) = self.tasks.iter_mut().find(|task| task.is_match() != Some(true)) else {
+            return false;
+        };
         let Some(verdict) = task.verdict().cloned() else { return false };
         task.retry_from_power_on(&verdict, &task.node.clone(), task.elapsed_us)
     }

@@ -379,7 +379,7 @@ impl Judge<'_, '_> {
     }
 }
 
-/// Formats `fields` for one item of what was not compared.
+/// Joins `fields` without the commas and semicolons that separate the items of `not compared:`.
 fn list(fields: impl IntoIterator<Item = String>) -> String {
     abridge(Vec::from_iter(fields), DIFFERENCES_SHOWN).join(" + ").replace([',', ';'], " ")
 }

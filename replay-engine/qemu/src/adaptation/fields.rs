@@ -7,7 +7,7 @@ const REGISTER_NUMBERS: &str = "cpreg_vmstate_indexes[";
 const REGISTER_VALUES: &str = "cpreg_vmstate_values[";
 /// The field with the length of those lists, which precedes them.
 pub(crate) const REGISTER_COUNT: &str = "cpreg_vmstate_array_len";
-/// The fields that say nothing about the guest. The second holds the sizes of the tables that a release generates for firmware.
+/// The fields that depend only on the release: the number of system registers, and the sizes of the generated ACPI tables.
 const SIZES: [&str; 2] = [REGISTER_COUNT, "#acpi_mr/"];
 /// x86's resume flag, which only later releases set during a `rep` instruction. A guest sees it only in the frame of a trap,
 /// or by missing a breakpoint, so comparisons across releases ignore it in the register itself.
