@@ -51,6 +51,8 @@ pub struct Core {
     rng: ChaCha8Rng,
     /// The number of ticks since the replica started.
     now: u64,
+    /// Whether [`Core::work`] has started the groups.
+    has_started: bool,
     /// The groups that may have work to do.
     touched: BTreeSet<u32>,
     outputs: Vec<Output>,
@@ -76,7 +78,8 @@ impl Core {
         segments: Segments,
         checkpoint: &RecoveredCheckpoint,
     ) -> Core {
-        let mut core = Core {
+        Core {
+            touched: groups.iter().map(|group| group.id).collect(),
             attempts: Attempts::new(config.seed),
             checkpoints: CheckpointPolicy::new(config, catalog.clone(), segments.clone(), checkpoint),
             snapshots: SnapshotSources::default(),
@@ -89,17 +92,12 @@ impl Core {
             segments,
             rng: ChaCha8Rng::seed_from_u64(config.seed),
             now: 0,
-            touched: BTreeSet::new(),
+            has_started: false,
             outputs: vec![],
             fetches: 0,
             unwritten: 0,
             leaving: None,
-        };
-        for group in &mut core.groups {
-            group.campaign_if_sole_voter();
-            core.touched.insert(group.id);
         }
-        core
     }
 
     /// Returns the replica's catalog.
@@ -443,16 +441,21 @@ impl Core {
         upgrade::agree_on_identity(&mut self.groups[0], &self.catalog, candidate)
     }
 
-    /// Advances all groups that have pending work, and returns the actions for the driver.
+    /// Advances all groups that have pending work, and returns the actions for the driver. A sole voter leads only after
+    /// the first call, which should therefore precede the first input.
     pub fn work(&mut self) -> Result<Vec<Output>, Error> {
         let mut round = Round::default();
         for id in std::mem::take(&mut self.touched) {
             let group = &mut self.groups[id as usize];
+            if !self.has_started {
+                group.start(self.now, &self.catalog, &mut round)?;
+            }
             self.upgrade.raise_level(group, &self.catalog, self.now)?;
             group.round(self.now, &self.catalog, &mut round)?;
             let messages = std::mem::take(&mut round.messages);
             self.send(id, messages);
         }
+        self.has_started = true;
         if !round.tokens.is_empty() {
             self.write(round.frames, round.tokens);
         }

@@ -209,12 +209,14 @@ impl Group {
         self.is_leader() && self.reads.is_empty() && raft.prs().iter().all(|(_, peer)| peer.matched == last)
     }
 
-    /// Starts an election immediately if this replica is the only voter.
-    pub fn campaign_if_sole_voter(&mut self) {
-        let voters = self.node.store().conf_state().voters.clone();
-        if voters == [self.node.raft.id] {
+    /// Applies the recovered entries that are committed, and then starts an election if this replica is the only voter.
+    /// The order matters, because raft-rs loads all unapplied entries at once before an election.
+    pub fn start(&mut self, now: u64, catalog: &Catalog, round: &mut Round) -> Result<(), Error> {
+        self.round(now, catalog, round)?;
+        if self.node.store().conf_state().voters == [self.node.raft.id] {
             let _ = self.node.campaign();
         }
+        Ok(())
     }
 
     /// Processes a Raft message from a peer.

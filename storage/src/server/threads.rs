@@ -272,6 +272,7 @@ impl Drop for CoreLoop {
 
 impl CoreLoop {
     fn run(&mut self, inputs: &Receiver<Input>) -> Result<(), Error> {
+        self.dispatch()?;
         let mut next_tick = Instant::now() + TICK;
         let mut ticks = 0u64;
         loop {

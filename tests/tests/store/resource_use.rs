@@ -60,6 +60,11 @@ async fn restart_uses_little_memory_and_reads_little_after_a_clean_stop() {
     stores.kill(1);
     let (_, held) = restart(&mut stores).await;
     assert!(held < STORED / 4);
+    // A kill loses an arbitrary part of the catalog. In the worst case, the whole log must be applied again.
+    stores.kill(1);
+    std::fs::remove_dir_all(stores.dir(1).join("catalog")).unwrap();
+    let (_, held) = restart(&mut stores).await;
+    assert!(held < STORED / 4);
     stores.stop(1).await;
     let (read, _) = restart(&mut stores).await;
     // The restart reads the newest segment twice, and the preallocated segment once.

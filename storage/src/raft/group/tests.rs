@@ -20,11 +20,11 @@ fn sole_voter_sends_nothing_until_its_term_is_durable() {
     let conf = ConfState::from((vec![1], vec![2])).write_to_bytes().unwrap();
     let row = GroupRow { applied: FIRST.index, term: FIRST.term, conf };
     let mut group = Group::new(0, &CoreConfig::new(1, 1), log, &row).unwrap();
-    group.campaign_if_sole_voter();
+    let mut round = Round::default();
+    group.start(0, &catalog, &mut round).unwrap();
     assert!(group.is_leader());
 
     // The first round writes the term. The second has only a heartbeat for the learner.
-    let mut round = Round::default();
     group.round(0, &catalog, &mut round).unwrap();
     group.node.ping();
     group.round(0, &catalog, &mut round).unwrap();
