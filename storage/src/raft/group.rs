@@ -72,6 +72,7 @@ pub struct Group {
     deferred_ticks: u64,
     /// The committed entries that cannot be applied until the commit of a membership change is durable.
     held: Vec<Entry>,
+    /// A commit index that the journal is known to hold.
     durable_commit: u64,
     /// A newly installed snapshot, until its `Ready` is durable.
     adopted: Option<AdoptedSnapshot>,
@@ -104,6 +105,7 @@ impl Group {
             .map_err(|error| Error::Row(format!("cannot decode the membership of group {id}: {error}")))?;
         log.set_conf_state(conf);
         let mut hard_state = log.hard_state().clone();
+        let durable_commit = hard_state.commit.min(log.last());
         hard_state.commit = hard_state.commit.max(row.applied).min(log.last()).max(log.before().index);
         hard_state.term = hard_state.term.max(row.term);
         log.set_hard_state(hard_state);
@@ -146,7 +148,7 @@ impl Group {
             election_ticks: ELECTION_TICKS,
             deferred_ticks: 0,
             held: vec![],
-            durable_commit: 0,
+            durable_commit,
             adopted: None,
             injected_fault: planted,
             level,

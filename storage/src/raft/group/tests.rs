@@ -5,21 +5,54 @@ use crate::journal::disk::Directory;
 use crate::journal::{Journal, JournalConfig};
 use crate::raft::log::FIRST;
 use crate::state::rows::MemRows;
-use raft::eraftpb::ConfState;
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfState, HardState};
+use std::path::Path;
 use std::sync::Arc;
+
+/// Returns a journal in `dir`, and replica 1 of a group in which replica 2 is a learner. The group has recovered
+/// `entries` and the commit index `commit`, and has applied none of them.
+fn recover(dir: &Path, entries: &[Entry], commit: u64) -> (Journal, Group) {
+    let disk = Arc::new(Directory::open(dir).unwrap());
+    let config = JournalConfig { segment_bytes: 256 << 10, reserve_bytes: 0, in_background: false };
+    let mut journal = Journal::open(disk, config, |_| {}).unwrap();
+    let mut log = RaftLog::new(journal.segments(), 1 << 20);
+    log.start_after(FIRST.index, FIRST.term);
+    for frame in entries.iter().map(|entry| entry_frame(0, entry)) {
+        let at = journal.append(std::slice::from_ref(&frame)).unwrap()[0];
+        log.add_recovered(frame.index, frame.term, frame.kind, at);
+    }
+    log.set_hard_state(HardState { term: FIRST.term, commit, ..HardState::default() });
+    let conf = ConfState::from((vec![1], vec![2])).write_to_bytes().unwrap();
+    let row = GroupRow { applied: FIRST.index, term: FIRST.term, conf };
+    (journal, Group::new(0, &CoreConfig::new(1, 1), log, &row).unwrap())
+}
+
+#[test]
+fn recovered_membership_change_waits_only_if_its_commit_was_not_stored() {
+    let promotion =
+        ConfChangeSingle { node_id: 2, change_type: ConfChangeType::AddNode, ..ConfChangeSingle::default() };
+    let change = ConfChangeV2 { changes: vec![promotion].into(), ..ConfChangeV2::default() };
+    let entry = |index| Entry { index, term: FIRST.term, ..Entry::default() };
+    let mut entries = [entry(2), entry(3)];
+    entries[0].set_entry_type(EntryType::EntryConfChangeV2);
+    entries[0].data = change.write_to_bytes().unwrap().into();
+    let applied_with = |stored_commit| {
+        let dir = tempfile::tempdir().unwrap();
+        let (_journal, mut group) = recover(dir.path(), &entries, stored_commit);
+        group.node.raft.raft_log.commit_to(3);
+        group.start(0, &Catalog::new(Arc::<MemRows>::default()), &mut Round::default()).unwrap();
+        assert!(!group.is_leader());
+        (group.applied.index, group.held.len())
+    };
+    assert_eq!(applied_with(1), (1, 2));
+    assert_eq!(applied_with(2), (3, 0));
+}
 
 #[test]
 fn sole_voter_sends_nothing_until_its_term_is_durable() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = Arc::new(Directory::open(dir.path()).unwrap());
-    let config = JournalConfig { segment_bytes: 256 << 10, reserve_bytes: 0, in_background: false };
-    let mut journal = Journal::open(disk, config, |_| {}).unwrap();
+    let (mut journal, mut group) = recover(dir.path(), &[], FIRST.index);
     let catalog = Catalog::new(Arc::<MemRows>::default());
-    let mut log = RaftLog::new(journal.segments(), 1 << 20);
-    log.start_after(FIRST.index, FIRST.term);
-    let conf = ConfState::from((vec![1], vec![2])).write_to_bytes().unwrap();
-    let row = GroupRow { applied: FIRST.index, term: FIRST.term, conf };
-    let mut group = Group::new(0, &CoreConfig::new(1, 1), log, &row).unwrap();
     let mut round = Round::default();
     group.start(0, &catalog, &mut round).unwrap();
     assert!(group.is_leader());
