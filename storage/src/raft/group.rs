@@ -395,10 +395,11 @@ impl Group {
             self.node.mut_store().append(entries);
             if let Some(hard_state) = ready.hs() {
                 self.node.mut_store().set_hard_state(hard_state.clone());
-                // A hard state that only advances the commit index does not need to be written.
-                if ready.must_sync() && self.injected_fault != InjectedFault::VoteNotPersisted {
-                    round.frames.push(hard_state_frame(self.id, hard_state));
-                }
+            }
+            // A new commit index alone causes no write, but joins the next one. If the stored index lagged far, raft-rs
+            // would load all entries after it at once when a vote reveals the real one.
+            if ready.must_sync() && self.injected_fault != InjectedFault::VoteNotPersisted {
+                round.frames.push(hard_state_frame(self.id, self.node.store().hard_state()));
             }
             let number = ready.number();
             after.append(&mut ready.take_persisted_messages());

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::journal::disk::Directory;
-use crate::journal::{Journal, JournalConfig};
+use crate::journal::{FrameKind, Journal, JournalConfig};
 use crate::raft::log::FIRST;
 use crate::state::rows::MemRows;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfState, HardState};
@@ -46,6 +46,27 @@ fn recovered_membership_change_waits_only_if_its_commit_was_not_stored() {
     };
     assert_eq!(applied_with(1), (1, 2));
     assert_eq!(applied_with(2), (3, 0));
+}
+
+#[test]
+fn commit_index_is_written_with_the_next_entries() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut journal, mut group) = recover(dir.path(), &[], FIRST.index);
+    let catalog = Catalog::new(Arc::<MemRows>::default());
+    let mut round = Round::default();
+    group.start(0, &catalog, &mut round).unwrap();
+    group.round(0, &catalog, &mut round).unwrap();
+    let places = journal.append(&round.frames).unwrap();
+    let [(WriteToken::Ready { number, entries, .. }, _)] = &round.tokens[..] else { panic!("{round:?}") };
+    group.persisted(*number, entries, &places);
+
+    let mut round = Round::default();
+    group.round(0, &catalog, &mut round).unwrap();
+    assert_eq!((group.applied.index, round.frames.len()), (2, 0));
+    group.node.propose(vec![], vec![1]).unwrap();
+    group.round(0, &catalog, &mut round).unwrap();
+    let last = round.frames.last().unwrap();
+    assert_eq!((last.kind, last.hard_state().commit), (FrameKind::HardState, 2));
 }
 
 #[test]
