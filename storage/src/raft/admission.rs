@@ -331,6 +331,9 @@ impl Admission {
         if seen.values().any(|theirs| theirs.is_none_or(|theirs| theirs.standing == Standing::Unnamed)) {
             // An earlier release founds a cluster without waiting.
             self.own.standing = Standing::Unnamed;
+            // These members may agree on an identity before they reach this replica again.
+            let members = seen.values().flatten().filter(|theirs| theirs.standing == Standing::Unnamed);
+            self.incarnations.extend(members.map(|theirs| (theirs.replica, theirs.incarnation)));
         } else if witness.is_none() && others.iter().all(|id| *id > self.own.replica) {
             self.own.standing = Standing::Named(self.candidate);
             self.incarnations

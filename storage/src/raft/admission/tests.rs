@@ -34,6 +34,23 @@ fn founder_that_is_wiped_during_the_founding_starts_the_meeting_again() {
 }
 
 #[test]
+fn founder_of_an_unnamed_cluster_learns_its_later_identity() {
+    let mut admission = first(Founding);
+    for id in [2, 3, 2, 3] {
+        admission.handle_answer(
+            id,
+            admission.round(),
+            Some(replica(id, id * 10, Unnamed)),
+            Verdict::Accepted,
+        );
+    }
+    assert_eq!(admission.own().standing, Unnamed);
+    assert_eq!(admission.handle_greeting(replica(2, 21, Named(6)), true), Relation::Stranger);
+    assert_eq!(admission.handle_greeting(replica(2, 20, Named(5)), true), Relation::Peer);
+    assert_eq!(admission.own().standing, Named(5));
+}
+
+#[test]
 fn later_member_keeps_empty_founders_from_founding() {
     let mut admission = first(Founding);
     admission.handle_greeting(replica(4, 40, Named(5)), true);
