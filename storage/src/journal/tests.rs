@@ -119,6 +119,22 @@ fn recycled_segments_expose_no_stale_frames() {
 }
 
 #[test]
+fn ignores_a_stale_opening_frame_behind_a_new_batch_header() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, mut journal) = reopen(dir.path()).unwrap();
+    let frames = [entry(1, vec![7; 100])];
+    journal.append(&frames).unwrap();
+    journal.roll().unwrap();
+    drop(journal);
+    // The second file once held the first segment, and only the header of its new opening has reached the disk.
+    let at = BLOCK + BATCH_BYTES;
+    let stale = &std::fs::read(first_segment(dir.path())).unwrap()[at..2 * BLOCK];
+    let second = OpenOptions::new().write(true).open(dir.path().join(segment_name(2))).unwrap();
+    second.write_all_at(stale, at as u64).unwrap();
+    assert_eq!(reopen(dir.path()).unwrap().0, frames);
+}
+
+#[test]
 fn new_journal_ignores_frames_in_leftover_files() {
     let dir = tempfile::tempdir().unwrap();
     let (_, mut journal) = reopen(dir.path()).unwrap();

@@ -139,10 +139,9 @@ impl Window {
 
     /// Returns the contents of the segment's opening frame, or `None` if it is missing or damaged.
     pub fn opening(&mut self) -> Result<Option<Opening>, Error> {
-        if self.head(BLOCK)?.is_none() {
-            return Ok(None);
-        }
-        let first = self.frame(BLOCK + BATCH_BYTES, ReadData::All)?;
+        let Some(head) = self.head(BLOCK)? else { return Ok(None) };
+        // After a torn write, a reused file may still hold the opening of its earlier segment.
+        let first = self.frame(BLOCK + BATCH_BYTES, ReadData::All)?.filter(|(_, lsn)| *lsn == head.first_lsn);
         let first = first.filter(|(found, _)| found.is_intact && found.frame.kind == FrameKind::Opening);
         Ok(first.and_then(|(found, _)| postcard::from_bytes(&found.frame.data).ok()))
     }
