@@ -324,9 +324,12 @@ impl CheckpointPolicy {
 
 /// Returns whether segments may be recycled. Recycling checks only the catalog's rows for references to a
 /// segment. A Raft snapshot that is being fetched or sent has its own rows, which also point into
-/// segments, so nothing is recycled during a transfer.
+/// segments, so nothing is recycled during a transfer. The same holds for a stored snapshot that Raft has declined,
+/// because recovery prefers it to every checkpoint with a lower index.
 fn may_recycle(groups: &[Group], snapshots: &SnapshotSources) -> bool {
-    snapshots.is_empty() && groups.iter().all(|group| group.fetch.is_none())
+    let needs_no_snapshot =
+        |group: &Group| group.fetch.is_none() && group.stored_snapshot <= group.applied.index;
+    snapshots.is_empty() && groups.iter().all(needs_no_snapshot)
 }
 
 /// Returns the highest log index that all recently active followers have, or `u64::MAX` if this replica is

@@ -316,6 +316,7 @@ impl Core {
                 let Some(fetch) = fetch else { return Ok(()) };
                 let message = fetch.message.clone();
                 let at = fetch.at();
+                group.stored_snapshot = group.stored_snapshot.max(at.index);
                 if planted == InjectedFault::SnapshotOverNewerLog && at.index <= group.applied.index {
                     let fetch = group.fetch.take();
                     let rows = fetch.map(|fetch| fetch.rows).unwrap_or_default();

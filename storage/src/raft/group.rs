@@ -47,6 +47,8 @@ pub struct Group {
     pub applied: EntryId,
     /// The snapshot that is being fetched from the leader, if any.
     pub fetch: Option<Fetch>,
+    /// The index of the newest snapshot that has been stored since the start, even if Raft has declined it.
+    pub stored_snapshot: u64,
     /// The tick at which this replica became the leader, if it is the leader.
     pub led_since: Option<u64>,
     /// Whether a leadership transfer has started and the new leader has not announced itself yet.
@@ -132,6 +134,7 @@ impl Group {
             node,
             applied: EntryId { index: row.applied, term: row.term },
             fetch: None,
+            stored_snapshot: 0,
             led_since: None,
             is_handed_over: false,
             had_better_peer: false,

@@ -4,12 +4,15 @@ use crate::error::Error;
 use crate::journal::disk::{Directory, Disk, DiskFile};
 use crate::journal::{Frame, Journal, JournalConfig, Location};
 use crate::raft::writer::{Waiter, Writer};
-use crate::raft::{Answer, Core, CoreConfig, Input, Output, RequestError, ShutdownRequest, recover};
+use crate::raft::{
+    Answer, Core, CoreConfig, Envelope, Input, Output, Page, PageRow, RequestError, ShutdownRequest, recover,
+};
 use crate::state::command::{Command, Proposal};
 use crate::state::maintenance::{self, Sink};
 use crate::state::rows::MemRows;
 use crate::state::schema::{BlockRow, Key};
 use heddle_proto::{Hash, RecordingId};
+use raft::eraftpb::{ConfState, Message, MessageType};
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -102,6 +105,7 @@ impl Replica {
                             maintenance::run(&job, self.core.catalog(), &segments, sink).unwrap(),
                         ))
                     }
+                    Output::Send(_, Envelope::Pull { .. }) => continue,
                     other => panic!("a lone replica has no peers: {other:?}"),
                 };
                 self.core.take(input).unwrap();
@@ -146,6 +150,11 @@ impl Replica {
     fn delete(&mut self, number: u8) {
         self.propose(1, Command::DropOwner { owner: RecordingId([number; 16]), until: u64::MAX }, vec![])
             .unwrap();
+    }
+
+    fn receive(&mut self, envelope: Envelope) {
+        self.core.take(Input::Message(2, envelope)).unwrap();
+        self.settle();
     }
 
     fn assert_has(&self, number: u8) {
@@ -208,4 +217,51 @@ fn an_embedded_replica_frees_disk_space_before_it_stops() {
     assert!(replica.disk.used_bytes() <= 3 * SEGMENT, "{:?}", replica.disk.list());
     drop(replica);
     Replica::open(&dir).assert_has(0);
+}
+
+#[test]
+fn a_snapshot_that_raft_declined_keeps_its_data_until_the_log_passes_it() {
+    const INDEX: u64 = 200;
+    for catches_up in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut replica = Replica::open(&dir);
+        replica.put(0).unwrap();
+        let value = replica.core.catalog().raw(&Key::block(1, Hash([0; 32])).0).unwrap().unwrap();
+        // Each of the snapshot's two pages holds one block.
+        let page = |number: u8| {
+            let key = Key::block(1, Hash([number; 32])).0;
+            let row = PageRow { key, value: value.clone(), parts: vec![vec![0; BLOCK_BYTES].into()] };
+            Envelope::Page(Page { group: 1, index: INDEX, from: number.into(), rows: vec![row], total: 2 })
+        };
+
+        // The replica leads the group, so Raft declines the snapshot once it is stored.
+        let term = replica.core.groups()[1].node.raft.term;
+        let mut offer =
+            Message { msg_type: MessageType::MsgSnapshot, from: 2, to: 1, term, ..Message::default() };
+        let metadata = offer.mut_snapshot().mut_metadata();
+        metadata.index = INDEX;
+        metadata.term = term;
+        metadata.set_conf_state(ConfState::from((vec![1], vec![])));
+        replica.receive(Envelope::Raft { group: 1, message: Box::new(offer) });
+        replica.receive(page(0));
+        (1..36).for_each(|number| drop(replica.put(number).unwrap()));
+        (0..36).for_each(|number| replica.delete(number));
+        // The snapshot ends in a segment that stays in use, so recovery finds it.
+        replica.writer.journal.segments().close_early(replica.writer.journal.segments().current());
+        replica.tick(1);
+        (36..41).for_each(|number| drop(replica.put(number).unwrap()));
+        replica.receive(page(1));
+        assert!(replica.core.groups()[1].fetch.is_none());
+
+        while catches_up && replica.core.groups()[1].applied.index < INDEX {
+            replica.delete(0);
+        }
+        replica.wait_a_minute();
+        drop(replica);
+        let replica = Replica::open(&dir);
+        match catches_up {
+            true => assert!(replica.disk.used_bytes() <= 3 * SEGMENT, "{:?}", replica.disk.list()),
+            false => replica.assert_has(0),
+        }
+    }
 }
