@@ -351,6 +351,10 @@ impl Core {
             if group.is_leader() && group.node.store().take_snapshot_request() {
                 self.snapshots.request(id);
             }
+            // A snapshot that the log has overtaken would block recycling. Written in the middle of a newer checkpoint,
+            // it would also make recovery discard that checkpoint.
+            let committed = group.node.raft.raft_log.committed;
+            group.fetch.take_if(|fetch| !fetch.is_installing() && fetch.at().index <= committed);
             let pull = group
                 .fetch
                 .as_mut()

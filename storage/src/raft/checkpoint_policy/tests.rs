@@ -157,6 +157,18 @@ impl Replica {
         self.settle();
     }
 
+    /// Starts the fetch of a snapshot for group 1.
+    fn offer_snapshot(&mut self, index: u64) {
+        let term = self.core.groups()[1].node.raft.term;
+        let mut offer =
+            Message { msg_type: MessageType::MsgSnapshot, from: 2, to: 1, term, ..Message::default() };
+        let metadata = offer.mut_snapshot().mut_metadata();
+        metadata.index = index;
+        metadata.term = term;
+        metadata.set_conf_state(ConfState::from((vec![1], vec![])));
+        self.receive(Envelope::Raft { group: 1, message: Box::new(offer) });
+    }
+
     fn assert_has(&self, number: u8) {
         let row: BlockRow = self.core.catalog().get(&Key::block(1, Hash([number; 32]))).unwrap().unwrap();
         assert_eq!(self.writer.journal.segments().read(row.at).unwrap(), vec![number; BLOCK_BYTES]);
@@ -235,14 +247,7 @@ fn a_snapshot_that_raft_declined_keeps_its_data_until_the_log_passes_it() {
         };
 
         // The replica leads the group, so Raft declines the snapshot once it is stored.
-        let term = replica.core.groups()[1].node.raft.term;
-        let mut offer =
-            Message { msg_type: MessageType::MsgSnapshot, from: 2, to: 1, term, ..Message::default() };
-        let metadata = offer.mut_snapshot().mut_metadata();
-        metadata.index = INDEX;
-        metadata.term = term;
-        metadata.set_conf_state(ConfState::from((vec![1], vec![])));
-        replica.receive(Envelope::Raft { group: 1, message: Box::new(offer) });
+        replica.offer_snapshot(INDEX);
         replica.receive(page(0));
         (1..36).for_each(|number| drop(replica.put(number).unwrap()));
         (0..36).for_each(|number| replica.delete(number));
@@ -264,4 +269,17 @@ fn a_snapshot_that_raft_declined_keeps_its_data_until_the_log_passes_it() {
             false => replica.assert_has(0),
         }
     }
+}
+
+#[test]
+fn a_fetch_that_the_log_has_overtaken_stops_blocking_reclamation() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut replica = Replica::open(&dir);
+    replica.offer_snapshot(60);
+    (0..48).for_each(|number| drop(replica.put(number).unwrap()));
+    replica.tick(1);
+    assert!(replica.core.groups()[1].fetch.is_some());
+    (0..48).for_each(|number| replica.delete(number));
+    replica.wait_a_minute();
+    assert!(replica.disk.used_bytes() <= 3 * SEGMENT, "{:?}", replica.disk.list());
 }
