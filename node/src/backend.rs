@@ -184,6 +184,8 @@ pub struct SpanRequest {
     pub overrides: Overrides,
     /// The number of instructions after each of which a comparison on QEMU may read the registers. 0 selects the default.
     pub budget: u32,
+    /// Whether a comparison on QEMU turns its finding into a bare-metal program.
+    pub wants_reproducer: bool,
 }
 
 impl SpanRequest {

@@ -2,9 +2,11 @@
 
 mod conclusion;
 mod explanation;
+mod reproducer;
 
 pub use conclusion::{Conclusion, Judgement, WithJudgement};
 pub use explanation::Explanation;
+pub use reproducer::{Reproducer, Reproduction};
 
 use crate::event::{Position, Role};
 use crate::id::{Hash, RecordingId};

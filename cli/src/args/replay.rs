@@ -154,6 +154,9 @@ pub struct Hunt {
     /// Skip the spans that end before this position, such as 400M.
     #[arg(long, value_name = "POSITION", requires = "against", conflicts_with_all = ["selector", "with", "log"])]
     pub from: Option<PositionArg>,
+    /// Write a bare-metal program that shows the difference on plain QEMU to this directory.
+    #[arg(long, value_name = "DIR", requires = "against", conflicts_with_all = ["selector", "with", "log"])]
+    pub reproducer: Option<PathBuf>,
     /// The additional symbols.
     #[command(flatten)]
     pub symbols: super::ExtraSymbols,

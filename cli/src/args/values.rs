@@ -4,6 +4,7 @@
 use heddle_node::delivery::writer::KeepLength;
 use heddle_node::guest::{InvalidPattern, Masks};
 use heddle_proto::query::{InvalidMemory, MemoryBase, MemoryRef, parse_number};
+use heddle_proto::report::Reproducer;
 use heddle_proto::units::{self, UnitError};
 use heddle_replay_engine::machine::MachineVersion;
 use std::fmt;
@@ -64,7 +65,8 @@ pub fn nonzero_size(text: &str) -> Result<u64, ValueError> {
 
 /// Parses the number of instructions after each of which a hunt compares registers.
 pub fn hunt_budget(text: &str) -> Result<u32, ValueError> {
-    nonzero_count(text)?.try_into().map_err(|_| ValueError::Expected("at most 4G"))
+    let budget = nonzero_count(text)?.try_into().ok().filter(|budget| *budget < Reproducer::REQUEST_BIT);
+    budget.ok_or(ValueError::Expected("at most 2G"))
 }
 
 /// Parses a count that is not zero.

@@ -26,6 +26,9 @@ pub struct Details {
     /// The details of the instruction, and the limits of the search.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub explanation: Option<Explanation>,
+    /// The result of `--reproducer`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reproducer: Option<SavedReproducer>,
     /// The range that contains the divergence, if a hunt in a QEMU recording found no single instruction.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub range: Option<Range>,
@@ -35,6 +38,35 @@ pub struct Details {
     /// The page in the web UI, if the cluster has a public URL.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub url: Option<String>,
+}
+
+/// The result of `--reproducer`.
+#[derive(Serialize)]
+#[serde(untagged)]
+pub enum SavedReproducer {
+    /// The files have been written.
+    Written {
+        /// The script that runs the program.
+        script: String,
+        /// The printed values that differ, as `NAME RECORDED / CANDIDATE`.
+        differs: Vec<String>,
+    },
+    /// Nothing has been written.
+    Refused {
+        /// The reason.
+        refused: String,
+    },
+}
+
+impl std::fmt::Display for SavedReproducer {
+    fn fmt(&self, out: &mut std::fmt::Formatter) -> std::fmt::Result {
+        match self {
+            SavedReproducer::Written { script, differs } => {
+                write!(out, "{} prints {}", quoted(script), plain(&differs.join(", ")))
+            }
+            SavedReproducer::Refused { refused } => write!(out, "none: {}", plain(refused)),
+        }
+    }
 }
 
 /// Returns the command that pauses a recording at `icount`. It uses the id, because several recordings can
@@ -51,7 +83,7 @@ pub fn location(pc: u64, hart: Option<u32>, function: Option<&str>, instruction:
 
 /// Formats the lines of a report that describe the instruction, and say whether it is certainly the first.
 fn explanation_text(explanation: &Explanation) -> String {
-    let Explanation { is_first, caveat, bytes, operands, device, notes } = explanation;
+    let Explanation { is_first, caveat, bytes, operands, device, notes, .. } = explanation;
     let bytes = Vec::from_iter(bytes.as_bytes().chunks(2).map(String::from_utf8_lossy)).join(" ");
     let first = match is_first {
         true => "certainly the first with another result in registers or memory".into(),

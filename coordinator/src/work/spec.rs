@@ -30,6 +30,7 @@ pub enum JobSpec {
         /// Spans that end before this instruction count are skipped.
         from_icount: u64,
         /// The number of instructions after each of which QEMU's registers may be compared. 0 selects the default.
+        /// The top bit asks the node for a reproducer.
         budget: u32,
     },
     /// Adds snapshots to the recording.

@@ -213,6 +213,7 @@ impl Backend for QemuBackend {
                 budget: if request.budget == 0 { DEFAULT_HUNT_BUDGET } else { request.budget }.into(),
                 has_diverged: !every_instruction,
                 has_other_inputs: !request.overrides.is_empty(),
+                wants_reproducer: request.wants_reproducer,
             };
             let search = move || compare::first_difference(&baseline, &candidate, &limits, &is_cancelled);
             let Found { finding, explanation, replayed } = spawn_blocking(search).await??;

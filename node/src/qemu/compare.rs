@@ -13,6 +13,7 @@ mod device;
 mod lockstep;
 mod operands;
 pub(crate) mod releases;
+mod reproducer;
 mod sampling;
 mod traces;
 
@@ -57,6 +58,8 @@ pub struct Limits {
     pub has_diverged: bool,
     /// Whether the candidate has other files or another log than the baseline.
     pub has_other_inputs: bool,
+    /// Whether to turn the finding into a bare-metal program.
+    pub wants_reproducer: bool,
 }
 
 /// The result of a search.
@@ -103,7 +106,7 @@ pub fn first_difference(
             traced => traced.map_err(|error| format!("Heddle's plugin cannot trace them ({error:#})")),
         },
     };
-    let (finding, explanation) = match traced {
+    let (finding, mut explanation) = match traced {
         Ok(found) => found,
         Err(reason) => {
             let finding = search.sampler.first_effect(a.span.from.icount..limits.to, Probes::All)?;
@@ -114,6 +117,9 @@ pub fn first_difference(
             (finding, Explanation { caveat, ..Explanation::default() })
         }
     };
+    if let Some(finding) = finding.as_ref().filter(|_| limits.wants_reproducer) {
+        explanation.reproducer = Some(reproducer::reproduce([a, b], finding, &explanation, is_cancelled)?);
+    }
     let replayed = search.sampler.replayed;
     let finding = finding.map(|finding| Finding { replayed_instructions: replayed, ..finding });
     Ok(Found { finding, explanation, replayed })
@@ -200,6 +206,13 @@ impl Search<'_> {
             Confirmed::Within(range, probes, later) => (range, probes, later),
         };
         let Some((finding, mut explanation)) = self.sample(range, probes)? else { return Ok(later) };
+        // An instruction that faults shares its icount with the first of the handler, which is all that a pause shows.
+        let is_same_exit = |(later, _): &Explained| {
+            later.icount == finding.icount && later.kind == traces::EXIT && finding.kind == traces::EXIT
+        };
+        if self.has_trap_at(finding.icount - 1) && later.as_ref().is_some_and(is_same_exit) {
+            return Ok(later);
+        }
         explanation.notes.extend(later.and_then(|later| later_sight(&finding, later)));
         Ok(Some((finding, explanation)))
     }
@@ -362,7 +375,7 @@ fn describe(executed: &Executed, report: &mut Report, caveat: String) -> Explana
         bytes: hex::encode(&executed.bytes),
         operands: operands::list(executed, &report.finding.instruction),
         device: device::accessed_by(executed, &mut report.baseline),
-        notes: vec![],
+        ..Explanation::default()
     }
 }
 

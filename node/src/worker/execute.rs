@@ -9,7 +9,7 @@ use crate::error::Inconclusive;
 use crate::query::console;
 use crate::{archive, guest};
 use anyhow::{Context, Result, ensure};
-use heddle_proto::report::Explanation;
+use heddle_proto::report::{Explanation, Reproducer};
 use heddle_proto::verdict::{Overrides, TaskResult};
 use heddle_proto::verification;
 use heddle_proto::wire::{RecordingState, TaskKind};
@@ -146,7 +146,8 @@ fn span_request(task: &v1::Task) -> Result<SpanRequest> {
         bounds: task.span.clone().context("the task has no span")?,
         build: Some(if task.against.is_empty() { &task.build } else { &task.against }.clone()),
         overrides,
-        budget: task.snapshots,
+        budget: task.snapshots & !Reproducer::REQUEST_BIT,
+        wants_reproducer: task.snapshots & Reproducer::REQUEST_BIT != 0,
     })
 }
 

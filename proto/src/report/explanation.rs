@@ -2,6 +2,7 @@
 //!
 //! They travel as the extra key `explanation` in the JSON of a [`TaskResult::Lockstep`], which older readers ignore.
 
+use super::Reproduction;
 use crate::v1;
 use crate::verdict::{Finding, TaskResult};
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,9 @@ pub struct Explanation {
     pub device: Option<String>,
     /// Further remarks.
     pub notes: Vec<String>,
+    /// A program that shows the difference on plain QEMU, if the hunt has asked for one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reproducer: Option<Reproduction>,
 }
 
 impl Explanation {

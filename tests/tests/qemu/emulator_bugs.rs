@@ -65,7 +65,7 @@ impl Site {
             .expect(0);
     }
 
-    fn candidate(&self, bug: Bug) -> String {
+    pub fn candidate(&self, bug: Bug) -> String {
         qemu_copy::with_bug(&self.qemu, self.dir.path().join("new"), bug).display().to_string()
     }
 

@@ -32,6 +32,7 @@ mod other_builds;
 mod pause_race;
 mod queries;
 mod record_replay;
+mod reproducers;
 mod roles;
 mod semihosting;
 mod startup;

@@ -19,18 +19,18 @@ const CORTEX_M: &str = "
     add r1, r5, 48; str r1, [r4]; subs r5, 1; bne 1b
     ldr r0, =0xe000ed0c; ldr r1, =0x05fa0004; str r1, [r0]; 3: b 3b
 ";
-const RCR: &str = "mov $10, %ebx; clc; rcr $9, %bl; work; lea 48(%ebx), %eax; print";
-const BLSI: &str =
+pub const RCR: &str = "mov $10, %ebx; clc; rcr $9, %bl; work; lea 48(%ebx), %eax; print";
+pub const BLSI: &str =
     "mov $12, %eax; xor %ebx, %ebx; blsi %eax, %eax; setc %bl; work; lea 48(%ebx), %eax; print";
 /// Turns on long mode, and reads from an address that is not canonical. The handler of that #GP prints CR2.
-const CR2: &str = "movl $0x2003, 0x1000; movl $0x3003, 0x2000; movl $0x83, 0x3000; mov $0x1000, %eax; mov %eax, %cr3
+pub const CR2: &str = "movl $0x2003, 0x1000; movl $0x3003, 0x2000; movl $0x83, 0x3000; mov $0x1000, %eax; mov %eax, %cr3
     mov $0x20, %eax; mov %eax, %cr4; mov $0xc0000080, %ecx; mov $0x100, %eax; wrmsr; mov $0x80000001, %eax; mov %eax, %cr0
     lgdt 0xf0000 + gdt64 - start; lidt 0xf0000 + idt64 - start; ljmp $8, $0xf0000 + long - start
     gdt64: .word 15; .long 0xf0000 + gdt64 - start; .word 0; .quad 0x00af9b000000ffff
     idt64: .word 14 * 16 - 1; .long 0xf0000 + gate64 - 13 * 16 - start; gate64: .word fault - start, 8, 0x8e00, 0xf; .quad 0
     .code64; long: mov $0x8000000000000007, %rbx; mov (%rbx), %rax; fault: mov %cr2, %rax; add $48, %al; print";
 
-fn qemu(release: u32, arch: &str) -> PathBuf {
+pub fn qemu(release: u32, arch: &str) -> PathBuf {
     if release == 7 { qemu_path(arch).into() } else { newer_qemu(release, arch) }
 }
 

@@ -333,7 +333,7 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "hunt",
-        effective: "--selector --dry-run --priority --against --with --log --budget --from --timeout",
+        effective: "--selector --dry-run --priority --against --with --log --budget --from --reproducer --timeout",
         rules: &[
             warn("--label", mode("without --against FILE", "!--against~/"), "no emulator is uploaded"),
             refuse(

@@ -1,6 +1,7 @@
 //! `heddle hunt`: finds the first instruction at which a replay diverges, and prints a divergence report.
 
 mod replacements;
+mod reproducer;
 
 use crate::args::{Format, Hunt};
 use crate::catalog::emulators;
@@ -16,7 +17,7 @@ use crate::work::{batch, local_replay, other_release};
 use anyhow::Result;
 use heddle_coordinator_client::{JobSpec, Request};
 use heddle_proto::report::{
-    DivergenceReport, EventLine, Explanation, HuntResult, Interval, Judgement, WithJudgement,
+    DivergenceReport, EventLine, Explanation, HuntResult, Interval, Judgement, Reproducer, WithJudgement,
 };
 use heddle_proto::verdict::{Overrides, TaskResult};
 use heddle_proto::wire::JobOutcome;
@@ -42,7 +43,8 @@ pub async fn run(cluster: &Cluster, mut command: Hunt, format: Format) -> Result
     let work = |overrides| user_work(JobSpec::Hunt { overrides }, &command.batch.scheduling);
     let against = command.against.as_deref();
     // The released messages have no field for the budget, but a hunt does not use the one for snapshots.
-    let budget = command.budget.unwrap_or(0);
+    let budget =
+        command.budget.unwrap_or(0) | command.reproducer.as_ref().map_or(0, |_| Reproducer::REQUEST_BIT);
     if let Some(selector) = &command.batch.selector {
         let plan = v1::BatchPlan {
             snapshots: budget,
@@ -62,6 +64,9 @@ pub async fn run(cluster: &Cluster, mut command: Hunt, format: Format) -> Result
     let recording = recordings::find(&cluster.store, &command.recording).await?;
     if command.batch.dry_run {
         return recordings::print_dry_run(&[recording], "hunted", format);
+    }
+    if let Some(dir) = &command.reproducer {
+        reproducer::check(&recording, dir)?;
     }
     warn_of_unused_fault(&recording, against);
     let symbol_files =
@@ -94,8 +99,10 @@ pub async fn run(cluster: &Cluster, mut command: Hunt, format: Format) -> Result
                     built-in machine; upgrade the nodes that `heddle get nodes` lists";
         return Err(coded(INCOMPATIBLE, text));
     }
-    let explanation = Explanation::from_job(&job, card.hunted.finding.as_ref());
-    let mut details = Details { explanation, ..Details::default() };
+    let mut explanation = Explanation::from_job(&job, card.hunted.finding.as_ref());
+    let answer = explanation.as_mut().and_then(|explanation| explanation.reproducer.take());
+    let reproducer = command.reproducer.as_ref().map(|dir| reproducer::save(dir, answer, &recording, &card));
+    let mut details = Details { explanation, reproducer: reproducer.transpose()?, ..Details::default() };
     if let Some(interval) = &card.hunted.interval {
         let events = log::read_all(&cluster.store, recording.id()).await?;
         if card.hunted.finding.is_none() && recording.manifest.qemu().is_some() {
@@ -125,7 +132,15 @@ pub async fn run(cluster: &Cluster, mut command: Hunt, format: Format) -> Result
             },
         )?,
         _ => {
-            output::line(report_text(&card, &details, &command.recording, &override_options(&command, from)))?
+            output::line(report_text(
+                &card,
+                &details,
+                &command.recording,
+                &override_options(&command, from),
+            ))?;
+            if let Some(reproducer) = &details.reproducer {
+                output::line(format!("   program   {reproducer}"))?;
+            }
         }
     }
     if let Some(judgement) = judgement.filter(|judgement| judgement.reason.is_some()) {

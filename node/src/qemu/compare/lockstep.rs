@@ -48,19 +48,25 @@ pub(super) struct Traced {
 }
 
 /// A replay with the tracer.
-struct Run {
-    stepper: Stepper,
+pub(super) struct Run {
+    pub(super) stepper: Stepper,
     file: File,
 }
 
 /// The contents of a trace file.
-struct Output {
+pub(super) struct Output {
     hash: [u8; 8],
-    records: Vec<u8>,
+    pub(super) records: Vec<u8>,
     is_truncated: bool,
 }
 
 impl Run {
+    /// Starts a replay that traces the instructions of `window`.
+    pub(super) fn trace(side: &Side, window: Range<u64>) -> Result<Run> {
+        let goal = Goal::Trace { reads_values_back: !reports_values([side, side]) };
+        Run::start(side, &Job::new(goal, Window { from: window.start, ..Window::ALL }), window.end)
+    }
+
     fn start(side: &Side, job: &Job, to: u64) -> Result<Run> {
         let Side { span, build } = side;
         ensure!(build.is_tapped, "{} does not load Heddle's tap library", build.name);
@@ -81,7 +87,7 @@ impl Run {
     }
 
     /// Reads and empties the trace. The guest must not be running.
-    fn take(&mut self) -> Result<Output> {
+    pub(super) fn take(&mut self) -> Result<Output> {
         let mut header = [[0; 8]; 2];
         self.file.read_exact_at(header.as_flattened_mut(), 0)?;
         let [hash, size] = header;

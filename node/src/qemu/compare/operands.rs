@@ -11,8 +11,8 @@ const FLAGS: [&str; 3] = ["eflags", "cpsr", "xpsr"];
 const CONTROLS: [(&[&str], &str); 4] =
     [(&["xmm"], "mxcsr"), (&["st"], "fctrl"), (&["v", "z"], "fpcr"), (&["ft", "fs", "fa"], "frm")];
 
-/// Lists the values before an instruction of the registers that its disassembly names or that it changes, and its loads.
-pub(super) fn list(executed: &Executed, disassembly: &str) -> Vec<String> {
+/// Returns the registers that an instruction's disassembly names or that it changes, and those that control it.
+pub(super) fn names(executed: &Executed, disassembly: &str) -> BTreeSet<String> {
     let is_known = |name: &str| executed.registers.iter().any(|(known, _)| known == name);
     let text = disassembly.to_lowercase().replace("st(", "st");
     let words = text.split(|character: char| !character.is_ascii_alphanumeric()).skip(1);
@@ -26,6 +26,12 @@ pub(super) fn list(executed: &Executed, disassembly: &str) -> Vec<String> {
         names.extend(has_operand.then(|| control.into()));
     }
     names.extend(executed.changed.iter().cloned().chain(FLAGS.map(String::from)));
+    names
+}
+
+/// Lists the values of an instruction's [registers](names) before it, and its loads.
+pub(super) fn list(executed: &Executed, disassembly: &str) -> Vec<String> {
+    let names = names(executed, disassembly);
     let registers =
         executed.registers.iter().filter(|(name, value)| names.contains(name) && !value.is_empty());
     let loads = executed.accesses.iter().filter(|access| !access.is_store).filter_map(|access| {

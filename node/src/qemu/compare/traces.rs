@@ -342,6 +342,21 @@ impl Traces {
     }
 }
 
+/// Returns the instructions that one CPU has executed in a trace.
+pub(super) fn instructions(mut trace: &[u8], number: u32) -> Vec<Executed> {
+    let mut cpu = Cpu::default();
+    let mut all = vec![];
+    for step in
+        std::iter::from_fn(|| Step::split_off(&mut trace)).filter(|step| u32::from(step.cpu) == number)
+    {
+        cpu.update([&step, &step], false);
+        all.extend(cpu.executed(true));
+        cpu.remember(&step);
+    }
+    all.extend(cpu.executed(false));
+    all
+}
+
 /// Lists the runs of bytes that differ after two executions of an instruction.
 fn differing_stores(a: &BTreeMap<u64, Option<u8>>, b: &BTreeMap<u64, Option<u8>>) -> Vec<String> {
     let differs = |address: &u64| match (a.get(address), b.get(address)) {

@@ -36,7 +36,7 @@ pub struct Stopwatch {
 
 impl Stopwatch {
     /// Starts a measurement of process group `group`, which fails once `cancel` is set.
-    pub(super) fn start(group: Pid, cancel: Arc<AtomicBool>) -> Stopwatch {
+    pub(crate) fn start(group: Pid, cancel: Arc<AtomicBool>) -> Stopwatch {
         Stopwatch { group, cancel, members: None, sampled_at: Instant::now(), tally: Tally::default() }
     }
 
