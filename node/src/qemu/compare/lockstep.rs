@@ -7,10 +7,11 @@ use crate::observe::hits::Window;
 use crate::observe::job::{Goal, Job, SpanFacts};
 use crate::observe::trace::{self, FILE_BYTES, HEADER_BYTES, RECORDS_BYTES_MAX};
 use crate::qemu::observe::{load_failure, span_facts};
-use crate::qemu::plugin::{Plugin, api_version, explain_refusal};
+use crate::qemu::plugin::{Plugin, explain_refusal};
 use crate::qemu::stepper::{Reached, Stepper};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use heddle_proto::qemu::is_other_release;
+use heddle_qemu::capabilities::Quirk;
 use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -101,7 +102,10 @@ impl Run {
 
 /// Returns whether both builds tell a plugin the value of each access.
 pub(super) fn reports_values(sides: [&Side; 2]) -> bool {
-    sides.iter().all(|side| api_version(&side.build) >= API_WITH_VALUES)
+    sides.iter().all(|Side { build, .. }| match build.plugin_api {
+        Some(newest) => newest >= API_WITH_VALUES,
+        None => !build.capabilities().has(Quirk::HidesDeviceValues),
+    })
 }
 
 /// Runs a pass up to its first difference. `skips_masked` says whether to go on after one that had no effect.
