@@ -274,6 +274,10 @@ impl Search<'_> {
             _ => None,
         };
         explanation.notes.extend(note.map(String::from));
+        // The states show only the page. A finding's `differs` identifies its cause, so the values go into a note.
+        if is_reproduced && difference.kind == traces::STATE && !difference.is_after_instruction {
+            explanation.notes.push(format!("it stores: {}", difference.differs.join(", ")));
+        }
         explanation.notes.extend(skipped.map(Difference::masked_note));
         let explained = (report.finding, explanation);
         Ok(match report.before {
@@ -340,7 +344,7 @@ impl Search<'_> {
             format!("control flow and stores were compared after each instruction, but {SOME_REGISTERS}")
         } else if recording.end - recording.start > *budget {
             format!(
-                "control flow and stores were compared after each instruction, but registers only after the first {}; a later \
+                "control flow and stores were compared after each instruction, but registers only for the first {} instructions; a later \
                  wrong result is missed if it is overwritten before it is stored, unless you raise --budget",
                 grouped(*budget)
             )

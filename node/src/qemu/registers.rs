@@ -7,6 +7,14 @@ pub fn parse_pc(registers: &str) -> u64 {
     find_pc(registers).unwrap_or(0)
 }
 
+/// Like [`parse_pc`], but adds the base of x86's code segment, as a trace does.
+pub(super) fn linear_pc(registers: &str) -> u64 {
+    let segment = registers.split_once("\nCS =").filter(|_| registers.contains("EIP="));
+    let base = segment.and_then(|(_, rest)| u32::from_str_radix(rest.split(' ').nth(1)?, 16).ok());
+    let pc = parse_pc(registers);
+    base.map_or(pc, |base| base.wrapping_add(pc as u32).into())
+}
+
 /// Extracts the program counter from a register dump.
 pub(super) fn find_pc(registers: &str) -> Option<u64> {
     ["RIP=", "EIP=", "PC=", "pc ", " addr ", "R15=", "NIP ", "pc=", "pc:", "PC =", "PC:", "PC ", "IA_F "]
@@ -102,6 +110,15 @@ pub(crate) fn numbers(value: &str) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn linear_pc_includes_the_code_segment_outside_64_bit_mode() {
+        assert_eq!(linear_pc("EIP=00000044 EFL=2\r\nCS =f000 000f0000 0000ffff 00009b00"), 0xf0044);
+        assert_eq!(
+            linear_pc("RIP=ffffffff00000044\r\nCS =0010 0000000000001000 ffffffff"),
+            0xffff_ffff_0000_0044
+        );
+    }
 
     #[test]
     fn registers_are_compared_by_name() {

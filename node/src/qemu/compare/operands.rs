@@ -21,11 +21,12 @@ pub(super) fn names(executed: &Executed, disassembly: &str) -> BTreeSet<String> 
         None => Vec::from_iter(aliases(word).into_iter().find(|name| is_known(name))),
     };
     let mut names: BTreeSet<String> = words.flat_map(whole).collect();
+    names.extend(executed.changed.iter().cloned());
     for (prefixes, control) in CONTROLS {
         let has_operand = names.iter().any(|name| prefixes.iter().any(|prefix| name.starts_with(prefix)));
         names.extend(has_operand.then(|| control.into()));
     }
-    names.extend(executed.changed.iter().cloned().chain(FLAGS.map(String::from)));
+    names.extend(FLAGS.map(String::from));
     names
 }
 

@@ -9,7 +9,7 @@
 use super::traces::{EXIT, Executed, STALL, STATE};
 use super::{BLOCK_INSTRUCTIONS_MAX, Side};
 use crate::qemu::disassembly;
-use crate::qemu::registers::{diff_registers, parse_pc, without_resume_flag};
+use crate::qemu::registers::{diff_registers, linear_pc, without_resume_flag};
 use crate::qemu::saved_fields::take_unshared_fields;
 use crate::qemu::snapshot::Captured;
 use crate::qemu::snapshot::difference::{Difference, difference, page_hashes, shared_difference};
@@ -319,7 +319,7 @@ impl<'a> Sampler<'a> {
         let (_, reached_b) = advance_both(x, &mut y, hi - 1)?;
         let before = x.registers()?;
         finding.instruction = x.instruction(&before);
-        finding.pc = parse_pc(&before);
+        finding.pc = linear_pc(&before);
         finding.hart = x.cpu_for_report();
         if !matches!(reached_b, Reached::Exited(_)) {
             // Reading the registers can change them, so treat both sides alike.
