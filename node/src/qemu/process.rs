@@ -51,7 +51,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const CLOSING_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(2);
 /// The address space that QEMU and TCG may use in addition to guest RAM.
-const OVERHEAD_BYTES: u64 = 8 << 30;
+pub(crate) const OVERHEAD_BYTES: u64 = 8 << 30;
 /// The CPU time after which the kernel kills a replay.
 const CPU_SECONDS_MAX: u64 = 24 * 3600;
 /// The maximum number of bytes that are read from QEMU's standard error.
@@ -190,16 +190,9 @@ impl Process {
         if let Some(snapshot) = launch.snapshot {
             icount.push_str(&format!(",rrsnapshot={snapshot}"));
         }
-        let mut command = match (launch.is_tapped, Path::new(SETPRIV).exists()) {
-            // Normally the tap makes QEMU exit when the node dies. Without the tap, `setpriv` does this. The
-            // kernel clears the parent-death signal if the program is set-uid or set-gid.
-            (false, true) => {
-                let mut command = Command::new(SETPRIV);
-                command.args(["--pdeathsig", "KILL", "--"]).arg(launch.program);
-                command
-            }
-            _ => Command::new(launch.program),
-        };
+        // The tap makes QEMU exit when the node dies.
+        let mut command =
+            if launch.is_tapped { Command::new(launch.program) } else { dying_with_parent(launch.program) };
         let is_own = launch.sandbox.is_none();
         let stderr = launch.scratch.join("stderr");
         let captured = File::create(&stderr).context("cannot create the file for QEMU's standard error")?;
@@ -560,6 +553,17 @@ impl Process {
         let _ = rustix::process::kill_process_group(self.pid(), Signal::KILL);
         let _ = self.child.wait();
     }
+}
+
+/// Returns a command whose process is killed when its parent exits, if the host has `setpriv`. The kernel ignores that
+/// setting if the program is set-uid or set-gid.
+pub(crate) fn dying_with_parent(program: &Path) -> Command {
+    if !Path::new(SETPRIV).exists() {
+        return Command::new(program);
+    }
+    let mut command = Command::new(SETPRIV);
+    command.args(["--pdeathsig", "KILL", "--"]).arg(program);
+    command
 }
 
 /// Returns the code that a shell reports for `status`.

@@ -36,6 +36,8 @@ pub struct Reproducer {
     pub recorded: Vec<String>,
     /// The lines that the candidate has printed. If it has failed, the last one says how.
     pub candidate: Vec<String>,
+    /// Further remarks, as sentences.
+    pub notes: Vec<String>,
 }
 
 impl Reproducer {

@@ -2,7 +2,7 @@
 
 use crate::emulator_bugs::{PC, Site};
 use crate::upgrades::{BLSI, CR2, RCR, qemu};
-use heddle_tests::qemu_copy::Bug;
+use heddle_tests::qemu_copy::{self, Bug};
 use heddle_tests::run;
 use std::path::Path;
 use std::process::Command;
@@ -94,6 +94,16 @@ fn x86_loads_vectors_and_the_floating_point_stack() {
 }
 
 #[test]
+fn builds_without_symbols_get_their_flags_from_the_monitor() {
+    let dir = tempfile::tempdir().unwrap();
+    let [old, new] = [10, 11]
+        .map(|release| qemu_copy::stripped(qemu(release, "x86_64"), dir.path().join(release.to_string())));
+    let site = Site::new(old);
+    site.record_pc("g", &site.qemu, RCR);
+    assert_eq!(reproduce(&site, "x86_64", new), ["rbx=00000000", "rbx=0000000a"]);
+}
+
+#[test]
 fn real_mode_keeps_its_segments_and_shows_a_wrong_store() {
     let source = ".code16; mov $0x700, %ax; mov %ax, %es; mov $0x10, %bx; mov $3, %ax; mov %ax, 0x7012; lock xadd %ax, %es:2(%bx)
         mov $0xfe, %al; out %al, $0x64; hlt; .org 0xfff0; ljmp $0xf000, $0; .org 0x10000";
@@ -103,10 +113,32 @@ fn real_mode_keeps_its_segments_and_shows_a_wrong_store() {
 }
 
 #[test]
+fn bug_in_a_long_loop_and_on_a_32_bit_cpu_reproduces() {
+    let code = "mov $9000, %ecx; 1: mov $-1, %al; cmp $1, %al; nop; nop; nop; setl %bl; loop 1b; lea 48(%ebx), %eax; print";
+    let site = pc(7, code);
+    let candidate = site.candidate(Bug::Calls("tcg_gen_ext8s_i64", "tcg_gen_ext8u_i64"));
+    assert_eq!(reproduce(&site, "x86_64", candidate), ["rbx=00000001", "rbx=00000000"]);
+
+    let source = ".code16; mov $0x1122, %eax; bswap %eax; mov $0xfe, %al; out %al, $0x64; hlt
+        .org 0xfff0; ljmp $0xf000, $0; .org 0x10000";
+    let site = record(7, "x86_64", &PC.replace("max", "pentium3"), source);
+    let found = reproduce(&site, "x86_64", site.candidate(Bug::Skips("tcg_gen_bswap32_i64")));
+    assert_eq!(found, ["rax=22110000", "rax=00001122"]);
+}
+
+#[test]
+fn earlier_instructions_start_after_a_device_access() {
+    let code = "mov $-1, %bl; mov $0x3fd, %dx; in %dx, %al; cmp $1, %bl; .rept 8; nop; .endr; setl %bl; work";
+    let site = pc(7, code);
+    let candidate = site.candidate(Bug::Calls("tcg_gen_ext8s_i64", "tcg_gen_ext8u_i64"));
+    assert_eq!(reproduce(&site, "x86_64", candidate), ["rbx=00000001", "rbx=00000000"]);
+}
+
+#[test]
 fn crash_and_missing_exception_reproduce() {
     let site = pc(10, "xor %ebx, %ebx; div %ebx; work");
     let [recorded, candidate] = reproduce(&site, "x86_64", site.candidate(Bug::Skips("helper_divl_EAX")));
-    assert!(recorded.ends_with("trap=00") && candidate.ends_with("trap=06"), "{recorded} / {candidate}");
+    assert!(recorded.ends_with("trap=00") && candidate.ends_with("trap=03"), "{recorded} / {candidate}");
     let crashing = site.candidate(Bug::Crashes("helper_divl_EAX"));
     assert_eq!(reproduce(&site, "x86_64", &crashing)[1], "");
     let report = hunt(&site, crashing.as_ref(), 3);
@@ -151,6 +183,8 @@ fn arm_and_riscv_load_memory_and_show_a_wrong_store() {
         let site = virt(7, arch, cpu, code);
         let found = reproduce(&site, arch, site.candidate(WRONG_ATOMIC_ADD));
         assert_eq!(found, [6, 0].map(|value| format!("[{address}]={value:016x}")));
+        let report = hunt(&site, site.candidate(WRONG_ATOMIC_ADD).as_ref(), 3);
+        assert!(report.contains(&format!("it stores: memory at {address} 0x6 / 0x0")), "{report}");
     }
 }
 

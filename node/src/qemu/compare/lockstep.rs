@@ -58,7 +58,7 @@ pub(super) struct Run {
 pub(super) struct Output {
     hash: [u8; 8],
     pub(super) records: Vec<u8>,
-    is_truncated: bool,
+    pub(super) is_truncated: bool,
 }
 
 impl Run {

@@ -4,7 +4,7 @@
 //! addresses, so no instruction has to be decoded. It jumps to the code, and prints the table after the next trap.
 //!
 //! A program is offered only if all of these hold:
-//! - The recording's emulator prints the recorded result.
+//! - The recording's emulator prints the recorded result. If a trap hides that result, a note says so.
 //! - The candidate prints something else, and each prints the same again.
 //! - Without the instructions, both print the same.
 
@@ -16,26 +16,32 @@ mod targets;
 use super::{Side, operands};
 use crate::error::Inconclusive;
 use crate::qemu::install::wrapper::recorded_options;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, bail, ensure};
 use excerpt::{Excerpt, History};
 use heddle_proto::report::{Explanation, Reproducer, Reproduction};
 use heddle_proto::verdict::Finding;
-use program::{Item, Program, Role};
+use program::{Item, Program, name_of};
 use std::collections::BTreeSet;
 use targets::Target;
 
-/// The numbers of instructions that are tried, up to the blamed one. A bug of the optimizer needs several.
-const LENGTHS: [usize; 9] = [1, 2, 3, 4, 6, 8, 16, 32, 64];
+const NO_DIFFERENCE: &str = "both emulators run the instruction alike in a bare-metal program, so the difference needs more \
+    than registers and RAM, such as system registers, page tables or an interrupt";
+const UNCHECKED: &str =
+    "A trap follows the code in the original guest, so its result there could not be compared with this one.";
 
 /// Runs programs on the baseline and the candidate.
 struct Bench<'a> {
     sides: [&'a Side; 2],
     arguments: Vec<String>,
+    /// The recorded CPU, if `arguments` have another.
+    replaced_cpu: Option<String>,
     is_cancelled: &'a dyn Fn() -> bool,
 }
 
 /// The result of running a program.
 enum Trial {
+    /// The baseline has not printed all items.
+    Incomplete,
     /// The baseline has not printed the recorded result, which is this line.
     Unfaithful(String),
     Equal,
@@ -68,68 +74,74 @@ fn search(
     ensure!(device.is_none(), "the instruction accesses a device: {}", device.unwrap_or_default());
     ensure!(!explanation.bytes.is_empty(), "Heddle's plugin could not trace the instruction");
     let history = History::read(a, finding, &hex::decode(&explanation.bytes)?)?;
-    let bench = Bench { sides, arguments: arguments(sides, target)?, is_cancelled };
+    let single = history.excerpt(1)?;
+    (target.check)(&single)?;
+    let bench = Bench::new(sides, &Program::new(target, &single)?.without_code(), is_cancelled)?;
     let mut refusal = None;
-    let mut is_faithful = false;
-    for length in LENGTHS {
-        let excerpt = match history.excerpt(length) {
-            Ok(excerpt) => excerpt,
-            Err(error) if length == 1 => return Err(error),
-            Err(_) => break,
-        };
-        let items = (target.items)(&excerpt.before)?;
-        let program = Program::new(target, [items, excerpt.memory.clone()].concat(), &excerpt.instructions)?;
-        let expected = expected_lines(target, &excerpt)?;
-        match bench.try_program(&program, &expected)? {
-            Trial::Unfaithful(line) => refusal = refusal.or(Some(line)),
-            Trial::Equal => is_faithful = true,
+    for length in 1..=history.length_max() {
+        // A longer run may use a device, or be too large.
+        let Ok(excerpt) = history.excerpt(length) else { continue };
+        let Ok(program) = Program::new(target, &excerpt) else { continue };
+        match bench.try_program(&program, &expected_lines(target, &excerpt)?)? {
+            // Each longer run would have the same instruction.
+            Trial::Incomplete => break,
+            Trial::Unfaithful(line) => {
+                refusal.get_or_insert(format!(
+                    "a bare-metal program does not get the recorded result ({line}), so the instruction depends on more \
+                     than the program loads, such as a system register"
+                ));
+            }
+            Trial::Equal => refusal = Some(NO_DIFFERENCE.into()),
             Trial::Different(outputs) => return bench.offer(program, outputs, &excerpt),
         }
     }
-    ensure!(
-        !is_faithful,
-        "both emulators run the instruction alike in a bare-metal program, so the difference needs more than its \
-         registers and RAM, such as system registers, page tables or an interrupt"
-    );
-    let line = refusal.context("no program was tried")?;
-    anyhow::bail!(
-        "a bare-metal program does not get the recorded result ({line}), so the instruction uses more than registers and \
-         RAM, such as a system register"
-    )
+    bail!(refusal.unwrap_or("the instruction halts or resets a bare-metal machine".into()))
 }
 
-/// Returns QEMU's arguments, which select the recorded CPU.
-fn arguments(sides: [&Side; 2], target: &Target) -> Result<Vec<String>> {
-    let span = &sides[0].span;
-    let recorded =
-        [&recorded_options(&span.manifest).unwrap_or_default()[..], &span.spec()?.arguments].concat();
-    let cpu = recorded.windows(2).rfind(|pair| pair[0] == "-cpu").map_or(target.cpu, |pair| &pair[1]);
+/// Returns QEMU's arguments for a program on this CPU.
+fn arguments(sides: [&Side; 2], board: &str, cpu: &str) -> Vec<String> {
     // Some builds prefer KVM, but a wrapper may choose an accelerator in a way that conflicts with this option.
     let has_accelerator =
         |side: &&Side| side.build.wrapper_options.iter().any(|option| option.contains("accel"));
     let accelerator = if sides.iter().any(has_accelerator) { "" } else { "-accel tcg" };
     let others = format!("{accelerator} -m 32 -nodefaults -display none -serial stdio -no-reboot");
-    Ok(["-M", target.board, "-cpu", cpu]
-        .into_iter()
-        .chain(others.split_whitespace())
-        .map(String::from)
-        .collect())
+    ["-M", board, "-cpu", cpu].into_iter().chain(others.split_whitespace()).map(String::from).collect()
 }
 
 /// Returns the lines that a program prints if it gets the recorded result.
 fn expected_lines(target: &Target, excerpt: &Excerpt) -> Result<Vec<String>> {
     let Some((state, memory)) = &excerpt.after else { return Ok(vec![]) };
-    let items = (target.items)(state)?;
-    let is_known = |item: &&Item| matches!(item.role, Role::Operand | Role::Status);
-    Ok(items.iter().chain(memory).filter(is_known).map(Item::line).collect())
+    let items = (target.setup)(state)?.items;
+    Ok(items.iter().chain(memory).filter(|item| item.is_recorded()).map(Item::line).collect())
 }
 
-/// Returns the part of a printed line before its value.
-fn name_of(line: &str) -> &str {
-    line.split('=').next().unwrap_or_default()
-}
+impl<'a> Bench<'a> {
+    /// Chooses a CPU on which both emulators run `control` to its end. The recorded one may lack a 64-bit mode or an MMU.
+    fn new(sides: [&'a Side; 2], control: &Program, is_cancelled: &'a dyn Fn() -> bool) -> Result<Bench<'a>> {
+        let span = &sides[0].span;
+        let recorded =
+            [&recorded_options(&span.manifest).unwrap_or_default()[..], &span.spec()?.arguments].concat();
+        let option = recorded.windows(2).rfind(|pair| pair[0] == "-cpu");
+        let own = option.map_or(control.target.cpu, |pair| &pair[1]);
+        let board = control.target.board;
+        let mut failure = None;
+        for cpu in [own, "max"] {
+            let replaced_cpu = (cpu != own).then(|| own.into());
+            let bench = Bench { sides, arguments: arguments(sides, board, cpu), replaced_cpu, is_cancelled };
+            let outputs = [bench.run(0, control)?, bench.run(1, control)?];
+            let Some(side) = outputs.iter().position(|lines| !control.has_loaded(lines)) else {
+                return Ok(bench);
+            };
+            let error = outputs[side].last().filter(|line| line.starts_with('('));
+            failure.get_or_insert(format!(
+                "{} cannot run the code that loads and prints the registers, with -M {board} -cpu {cpu}{}",
+                sides[side].build.name,
+                error.map(|line| format!(" {line}")).unwrap_or_default()
+            ));
+        }
+        bail!(failure.unwrap_or_default())
+    }
 
-impl Bench<'_> {
     fn run(&self, side: usize, program: &Program) -> Result<Vec<String>> {
         plain_qemu::run(&self.sides[side].build, &self.arguments, &program.image(), self.is_cancelled)
     }
@@ -137,9 +149,8 @@ impl Bench<'_> {
     fn try_program(&self, program: &Program, expected: &[String]) -> Result<Trial> {
         let recorded = self.run(0, program)?;
         let names = Vec::from_iter(recorded.iter().map(|line| name_of(line)));
-        if names != program.printed_names() {
-            let last = recorded.last().map(|line| format!(" after `{line}`")).unwrap_or_default();
-            return Ok(Trial::Unfaithful(format!("it stops{last}")));
+        if !program.is_complete(&recorded) {
+            return Ok(Trial::Incomplete);
         }
         let is_missing = |line: &&String| names.contains(&name_of(line)) && !recorded.contains(line);
         if let Some(line) = expected.iter().find(is_missing) {
@@ -191,6 +202,21 @@ impl Bench<'_> {
             Vec::from_iter(program.operands().filter(|name| !used.contains(*name)).map(String::from));
         self.shrink(&mut program, &mut outputs, &others)?;
         let [recorded, candidate] = outputs;
+        let mut notes = program.notes();
+        notes.extend(excerpt.after.is_none().then(|| UNCHECKED.into()));
+        notes.extend(
+            self.replaced_cpu
+                .as_ref()
+                .map(|cpu| format!("The guest had -cpu {cpu}, which cannot run this program.")),
+        );
+        for Side { build, .. } in self.sides.into_iter().filter(|side| !side.build.wrapper_options.is_empty())
+        {
+            notes.push(format!(
+                "A wrapper script adds `{}` for {}.",
+                build.wrapper_options.join(" "),
+                build.name
+            ));
+        }
         Ok(Reproducer {
             arch: self.sides[0].build.arch.clone(),
             source: program.source(),
@@ -200,6 +226,7 @@ impl Bench<'_> {
             inputs: program.inputs(),
             recorded,
             candidate,
+            notes,
         })
     }
 }

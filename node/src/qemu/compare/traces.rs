@@ -14,6 +14,8 @@ pub(super) const EXIT: &str = "wrong kind";
 const PAGE: u64 = 4096;
 /// The most registers of a CPU that are compared.
 const REGISTERS_MAX: usize = 512;
+/// The size of the largest register, which is one of SVE.
+const REGISTER_BYTES_MAX: usize = 256;
 /// The most differing words of memory that a difference lists.
 const STORES_LISTED_MAX: usize = 8;
 
@@ -187,7 +189,7 @@ impl Cpu {
         if std::mem::replace(&mut register.changed_at, self.steps) != self.steps {
             register.previous.clone_from(&register.values[0]);
         }
-        value.clone_into(&mut register.values[side]);
+        value[..value.len().min(REGISTER_BYTES_MAX)].clone_into(&mut register.values[side]);
         self.differing.insert(at);
     }
 
@@ -342,13 +344,12 @@ impl Traces {
     }
 }
 
-/// Returns the instructions that one CPU has executed in a trace.
-pub(super) fn instructions(mut trace: &[u8], number: u32) -> Vec<Executed> {
+/// Returns the instructions that one CPU has executed in a trace, up to `limit` of them.
+pub(super) fn instructions(mut trace: &[u8], number: u32, limit: usize) -> Vec<Executed> {
     let mut cpu = Cpu::default();
     let mut all = vec![];
-    for step in
-        std::iter::from_fn(|| Step::split_off(&mut trace)).filter(|step| u32::from(step.cpu) == number)
-    {
+    let steps = std::iter::from_fn(|| Step::split_off(&mut trace));
+    for step in steps.filter(|step| u32::from(step.cpu) == number).take(limit) {
         cpu.update([&step, &step], false);
         all.extend(cpu.executed(true));
         cpu.remember(&step);

@@ -34,7 +34,8 @@ pub(super) fn save(
     recording: &Recording,
     report: &DivergenceReport,
 ) -> Result<SavedReproducer> {
-    let refused = |reason: &str| Ok(SavedReproducer::Refused { refused: reason.into() });
+    let earlier = if dir.join(SCRIPT).exists() { "; the directory still has an earlier program" } else { "" };
+    let refused = |reason: &str| Ok(SavedReproducer::Refused { refused: format!("{reason}{earlier}") });
     let reproducer = match answer {
         Some(Reproduction::Offered(reproducer)) => reproducer,
         Some(Reproduction::Refused(reason)) => return refused(&reason),
@@ -71,7 +72,13 @@ fn program(reproducer: &Reproducer) -> String {
 
 fn script(reproducer: &Reproducer) -> String {
     format!(
-        "#!/bin/sh\n# Usage: {SCRIPT} [QEMU [OPTION...]]\n[ $# -gt 0 ] || set -- {}\nexec \"$@\" {} \"$(dirname \"$0\")/{IMAGE}\" </dev/null\n",
+        r#"#!/bin/sh
+# Usage: {SCRIPT} [QEMU [OPTION...]]
+[ $# -gt 0 ] || set -- {}
+qemu=$1
+shift
+exec "$qemu" {} "$(dirname "$(readlink -f "$0")")/{IMAGE}" "$@" </dev/null
+"#,
         program(reproducer),
         arguments(reproducer)
     )
@@ -79,13 +86,15 @@ fn script(reproducer: &Reproducer) -> String {
 
 /// Returns a text for QEMU's developers. `builds` are the names of the recording's emulator and the candidate.
 fn bug_report(reproducer: &Reproducer, builds: [&str; 2]) -> String {
-    let [recorded, candidate] = builds.map(plain);
+    let recorded = format!("{} (recorded)", plain(builds[0]));
+    let candidate = format!("{} (candidate)", plain(builds[1]));
     let command = format!("{} {} {IMAGE}", program(reproducer), arguments(reproducer));
     let sections = [
         ("Two builds of QEMU run this code differently".into(), &reproducer.instructions),
         ("The inputs, in hexadecimal".into(), &reproducer.inputs),
         (format!("The results of {recorded} / {candidate}"), &differences(reproducer)),
         ("This command runs the program, whose source is reproducer.S".into(), &vec![command]),
+        ("Notes".into(), &reproducer.notes),
         (format!("The output of {recorded}"), &reproducer.recorded),
         (format!("The output of {candidate}"), &reproducer.candidate),
     ];
@@ -95,7 +104,7 @@ fn bug_report(reproducer: &Reproducer, builds: [&str; 2]) -> String {
             String::from_iter(lines.iter().map(|line| format!("    {}\n", plain(line))))
         )
     };
-    Vec::from_iter(sections.iter().map(section)).join("\n")
+    Vec::from_iter(sections.iter().filter(|(_, lines)| !lines.is_empty()).map(section)).join("\n")
 }
 
 /// Lists the values that the two emulators have printed differently, and any failure of the candidate.
@@ -140,12 +149,11 @@ mod tests {
     #[test]
     fn script_keeps_a_recorded_option_as_one_word() {
         let reproducer = Reproducer {
-            arguments: vec!["-cpu".into(), "max,model-id=$(a) 'b'".into()],
+            arguments: vec!["-cpu".into(), "max,model-id=$(a)  'b'".into()],
             ..Reproducer::default()
         };
-        let output = std::process::Command::new("sh")
-            .args(["-c", &script(&reproducer), "d/r.sh", "printf", "%s\n"])
-            .output();
-        assert_eq!(output.unwrap().stdout, b"-cpu\nmax,model-id=$(a) 'b'\n-bios\nd/reproducer.bin\n");
+        let arguments = ["-c", &script(&reproducer), "/r.sh", "echo", "-S"];
+        let output = std::process::Command::new("sh").args(arguments).output().unwrap();
+        assert_eq!(output.stdout, b"-cpu max,model-id=$(a)  'b' -bios //reproducer.bin -S\n");
     }
 }

@@ -1,6 +1,5 @@
 //! Cuts the instructions around a finding out of the recorded execution, with the state before and after them.
 
-use super::LENGTHS;
 use super::program::{FILLER, Item, Role};
 use crate::qemu::compare::sampling::quiet_icount;
 use crate::qemu::compare::traces::{self, Executed};
@@ -13,8 +12,13 @@ use heddle_proto::verdict::Finding;
 use heddle_proto::{Body, QemuEvent};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The most instructions up to the blamed one that a program has. A bug of the optimizer needs several.
+const LENGTH_MAX: usize = 64;
 /// The most instructions after the blamed one that a loop or a repeated string instruction may need to finish.
-const FOLLOWING_MAX: u64 = 1024;
+const FOLLOWING_MAX: u64 = 256;
+/// The most steps that are read from a trace. An instruction that faults has a step of its own.
+const STEPS_MAX: usize = 2 * (LENGTH_MAX + FOLLOWING_MAX as usize);
+const TRACE_BYTES_MAX: usize = 8 << 20;
 /// The size of the words in which memory is loaded and printed.
 const WORD: u64 = 8;
 
@@ -32,9 +36,8 @@ pub(super) struct History {
 }
 
 /// The registers before an instruction.
-#[derive(Clone, Copy)]
 pub(super) struct State<'a> {
-    pub(super) next: &'a Executed,
+    pub(super) next: Executed,
     /// The monitor's registers, for the settings that a trace lacks, such as x86's segments.
     pub(super) dump: &'a [(String, String)],
 }
@@ -57,22 +60,22 @@ impl History {
     pub(super) fn read(side: &Side, finding: &Finding, bytes: &[u8]) -> Result<History> {
         let span = &side.span;
         let icount = finding.icount.saturating_sub(1);
-        let first = icount.saturating_sub(LENGTHS[LENGTHS.len() - 1] as u64).max(span.from.icount);
+        let first = icount.saturating_sub(LENGTH_MAX as u64).max(span.from.icount);
         let end = span.to.icount.min(finding.icount + FOLLOWING_MAX);
         let cpu = finding.hart.unwrap_or(0);
         let mut run = lockstep::Run::trace(side, first..end)?;
         ensure!(run.stepper.advance(quiet_icount(span, icount))? == Reached::Target, "the baseline is stuck");
-        let mut trace = run.take()?.records;
+        let mut trace = take_records(&mut run)?;
         run.stepper.selected = Some(cpu);
         let dump = parse_registers(&run.stepper.registers()?);
         let mut texts = BTreeMap::new();
-        for Executed { pc, .. } in traces::instructions(&trace, cpu) {
+        for Executed { pc, .. } in traces::instructions(&trace, cpu, STEPS_MAX) {
             texts.extend(disassembly::lines(|command| run.stepper.hmp(command), &format!("{pc:#x}"), 1)?);
         }
         // The guest may power off earlier.
         run.stepper.advance(end)?;
-        trace.extend(run.take()?.records);
-        let steps = traces::instructions(&trace, cpu);
+        trace.extend(take_records(&mut run)?);
+        let steps = traces::instructions(&trace, cpu, STEPS_MAX);
         // An instruction that has faulted may run again at the same icount.
         let blamed = steps.iter().rposition(|step| step.icount == icount && step.bytes == bytes);
         let blamed = blamed.context("the trace lacks the instruction")?;
@@ -93,28 +96,39 @@ impl History {
     /// Returns the instruction that follows `steps[at]` without a trap or another CPU's turn in between.
     fn successor(&self, at: usize) -> Option<&Executed> {
         let step = &self.steps[at];
-        let next = self.steps.get(at + 1).filter(|next| next.icount == step.icount + 1)?;
+        let next = self.steps.get(at + 1).filter(|next| next.icount == step.icount.wrapping_add(1))?;
         // The exception may also be that of the next instruction.
         let is_adjacent = next.pc == step.pc.wrapping_add(step.bytes.len() as u64);
         (is_adjacent || !self.traps.contains(&next.icount)).then_some(next)
     }
 
-    /// Returns up to `length` instructions that end with the blamed one, and the further rounds of any loop among them.
-    /// Fails if there are no more instructions than for a smaller length, or if they use a device.
+    /// Returns the largest length of an excerpt.
+    pub(super) fn length_max(&self) -> usize {
+        LENGTH_MAX.min(1 + (0..self.blamed).rev().take_while(|at| self.successor(*at).is_some()).count())
+    }
+
+    /// Returns `length` instructions that end with the blamed one, and the further rounds of any loop among them.
     pub(super) fn excerpt(&self, length: usize) -> Result<Excerpt<'_>> {
-        let available = 1 + (0..self.blamed).rev().take_while(|at| self.successor(*at).is_some()).count();
-        ensure!(LENGTHS.iter().all(|other| *other >= length || *other < available), "no earlier instruction");
-        let first = self.blamed + 1 - length.min(available);
+        let first = self.blamed + 1 - length;
         let addresses = BTreeSet::from_iter(self.steps[first..=self.blamed].iter().map(|step| step.pc));
         let mut last = self.blamed;
         while self.successor(last).is_some_and(|next| addresses.contains(&next.pc)) {
             last += 1;
         }
-        let next = self.successor(last);
-        ensure!(
-            last == self.blamed || next.is_some(),
-            "the instruction repeats until an interrupt, or more than {FOLLOWING_MAX} times"
-        );
+        let mut start = self.steps[first].clone();
+        let mut end = self.successor(last).cloned();
+        if last > self.blamed && end.is_none() {
+            // On x86, an instruction that repeats itself counts in rcx. Two rounds show both directions of its branch.
+            let rounds = (last - self.blamed).min(2);
+            last = self.blamed + rounds - 1;
+            let mut next = self.steps[last + 1].clone();
+            ensure!(
+                length == 1 && set_counter(&mut start, rounds as u64) && set_counter(&mut next, 0),
+                "the instruction is in a loop that does not end within {FOLLOWING_MAX} instructions"
+            );
+            next.pc = next.pc.wrapping_add(next.bytes.len() as u64);
+            end = Some(next);
+        }
         let text = |step: &Executed| self.disassembly.get(&step.pc).map_or("", String::as_str);
         let steps = Vec::from_iter(self.steps[first..=last].iter().map(|step| (step, text(step))));
         let mut seen = BTreeSet::new();
@@ -123,15 +137,27 @@ impl History {
         Ok(Excerpt {
             instructions: code.map(|(step, text)| Item::code(step.pc, &step.bytes, text)).collect(),
             steps,
-            before: State { next: &self.steps[first], dump: &self.dump },
+            before: State { next: start, dump: &self.dump },
             memory: initial,
-            after: next.map(|next| (State { next, dump: &self.dump }, result)),
+            after: end.map(|next| (State { next, dump: &self.dump }, result)),
         })
     }
 }
 
-/// Returns the words of memory that `steps` access, before and after them. The word after each access is included, to show
-/// a store that is too wide.
+fn take_records(run: &mut lockstep::Run) -> Result<Vec<u8>> {
+    let output = run.take()?;
+    ensure!(!output.is_truncated && output.records.len() <= TRACE_BYTES_MAX, "the trace is too large");
+    Ok(output.records)
+}
+
+/// Sets x86's rcx before an instruction. Returns false if there is no such register.
+fn set_counter(step: &mut Executed, count: u64) -> bool {
+    let counter = step.registers.iter_mut().find(|(name, _)| name == "rcx");
+    counter.map(|(_, value)| *value = count.to_le_bytes().into()).is_some()
+}
+
+/// Returns the words of memory that `steps` access, before and after them. The word after each store is included, to show
+/// one that is too wide.
 fn memory(steps: &[Executed]) -> Result<[Vec<Item>; 2]> {
     let addresses = |start: u64| (0..).map(move |offset| start.wrapping_add(offset));
     let mut initial = BTreeMap::new();
@@ -190,25 +216,25 @@ mod tests {
     }
 
     #[test]
-    fn excerpt_stops_at_traps_and_finishes_loops() {
-        for (addresses, blamed, traps, length, expected) in [
-            (&[1, 2, 3, 4][..], 2, &[][..], 2, "[2, 3] Some(4)"),
-            (&[1, 7, 8, 9], 2, &[1], 3, "no earlier instruction"),
-            (&[1, 2, 3, 4, 5, 6], 4, &[], 6, "[1, 2, 3, 4, 5] Some(6)"),
-            (&[1, 2, 9], 1, &[2], 1, "[2] None"),
-            (&[1, 2, 3], 1, &[2], 1, "[2] Some(3)"),
-            (&[1, 2, 2, 2, 3], 2, &[], 1, "[2, 2] Some(3)"),
-            (&[1, 2, 2, 2], 1, &[], 1, "the instruction repeats until an interrupt, or more than 1024 times"),
+    fn excerpts_stop_at_traps_and_finish_loops() {
+        for (addresses, blamed, traps, expected) in [
+            (&[1, 2, 3][..], 1, &[][..], "[2] Some(3); [1, 2] Some(3)"),
+            (&[1, 7, 8, 9], 2, &[1], "[8] Some(9); [7, 8] Some(9)"),
+            (&[2, 9], 0, &[1], "[2] None"),
+            (&[2, 3], 0, &[1], "[2] Some(3)"),
+            (&[2, 2, 3], 0, &[], "[2, 2] Some(3)"),
+            (&[2, 2, 2], 0, &[], "endless"),
+            (&[2, 1, 2, 1, 2], 1, &[], "[1] Some(2); endless"),
         ] {
             let history = history(addresses, blamed, traps);
-            let found = history.excerpt(length).map_or_else(
-                |error| error.to_string(),
-                |Excerpt { steps, after, .. }| {
+            let describe = |length| match history.excerpt(length) {
+                Ok(Excerpt { steps, after, .. }) => {
                     let addresses = Vec::from_iter(steps.iter().map(|(step, _)| step.pc));
                     format!("{addresses:?} {:?}", after.map(|(state, _)| state.next.pc))
-                },
-            );
-            assert_eq!(found, expected);
+                }
+                Err(_) => "endless".into(),
+            };
+            assert_eq!(Vec::from_iter((1..=history.length_max()).map(describe)).join("; "), expected);
         }
     }
 

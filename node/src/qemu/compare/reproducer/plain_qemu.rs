@@ -2,16 +2,16 @@
 
 use crate::error::Inconclusive;
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::process::exit_code;
 use crate::qemu::process::sandbox::{self, SandboxPolicy};
 use crate::qemu::process::stopwatch::Stopwatch;
+use crate::qemu::process::{OVERHEAD_BYTES, dying_with_parent, exit_code};
 use anyhow::{Context, Result, ensure};
 use heddle_link::temporary::Temporary;
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ExitStatus, Stdio};
 use std::time::Duration;
 
 /// The [own time](crate::qemu::process::stopwatch) after which a program counts as hanging.
@@ -31,9 +31,10 @@ pub(super) fn run(
     std::fs::write(scratch.path().join(IMAGE), image).context("cannot write the reproducer")?;
     let create = |name| File::options().read(true).append(true).create(true).open(scratch.path().join(name));
     let console = create("console").context("cannot create the console's file")?;
-    let mut command = Command::new(&build.program);
+    let errors = create("stderr").context("cannot create the file for QEMU's standard error")?;
+    let mut command = dying_with_parent(&build.program);
     command.args(arguments).args(["-bios", IMAGE]).current_dir(scratch.path()).process_group(0);
-    command.stdin(Stdio::null()).stdout(console.try_clone()?).stderr(Stdio::null());
+    command.stdin(Stdio::null()).stdout(console.try_clone()?).stderr(errors.try_clone()?);
     let policy = SandboxPolicy {
         readable: build.readable.clone(),
         writable: vec![],
@@ -42,8 +43,7 @@ pub(super) fn run(
     };
     let (mut child, _starter) = sandbox::start(command, policy)?;
     let pid = Pid::from_child(&child);
-    // The limit on CPU time ends a hanging QEMU if the node dies.
-    for (resource, limit) in [(Resource::Core, 0), (Resource::Cpu, 4 * TIMEOUT.as_secs())] {
+    for (resource, limit) in [(Resource::Core, 0), (Resource::As, OVERHEAD_BYTES)] {
         let _lower = rustix::process::prlimit(
             Some(pid),
             resource,
@@ -58,12 +58,18 @@ pub(super) fn run(
         Some(code) if i32::from(code) == 128 + libc::SIGKILL => {
             return Err(Inconclusive("QEMU was killed while it ran the reproducer; try again".into()).into());
         }
+        // QEMU has refused its options.
+        Some(1) => Some(format!("(QEMU fails: {})", read_lines(&errors)?.pop().unwrap_or_default())),
         Some(code) => Some(format!("(QEMU exits with code {code})")),
         None => Some("(QEMU hangs)".into()),
     };
+    Ok(read_lines(&console)?.into_iter().chain(failure).collect())
+}
+
+fn read_lines(file: &File) -> Result<Vec<String>> {
     let mut output = vec![0; OUTPUT_BYTES_MAX];
-    let bytes = console.read_at(&mut output, 0).context("cannot read the reproducer's output")?;
-    Ok(String::from_utf8_lossy(&output[..bytes]).lines().map(String::from).chain(failure).collect())
+    let bytes = file.read_at(&mut output, 0).context("cannot read QEMU's output")?;
+    Ok(String::from_utf8_lossy(&output[..bytes]).lines().map(String::from).collect())
 }
 
 /// Waits for QEMU to exit. Returns `None` after the timeout.

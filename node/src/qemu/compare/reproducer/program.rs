@@ -5,12 +5,13 @@
 //! item:   u64 place | u32 size | u32 flags | name, padded to 24 bytes | value, padded to a multiple of 8 bytes
 //! ```
 
-use super::targets::Target;
+use super::excerpt::Excerpt;
+use super::targets::{Setup, Target};
 use anyhow::{Result, ensure};
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
-/// The byte with which the harness fills each page. Several of them are an invalid instruction on every target.
+/// The value of the bytes that the code does not read, in the words of memory that it accesses.
 pub(super) const FILLER: u8 = 0xff;
 
 const MACROS: &str = include_str!("harness/items.S");
@@ -45,7 +46,7 @@ pub(super) struct Item {
     place: u64,
     is_memory: bool,
     value: Vec<u8>,
-    pub(super) role: Role,
+    role: Role,
     pub(super) comment: String,
 }
 
@@ -73,13 +74,25 @@ impl Item {
     }
 
     pub(super) fn code(address: u64, bytes: &[u8], disassembly: &str) -> Item {
-        let comment = format!("{address:#x}  {}  {disassembly}", hex::encode(bytes)).trim_end().into();
+        let encoding = Vec::from_iter(bytes.iter().map(|byte| format!("{byte:02x}"))).join(" ");
+        // This is how QEMU shows an instruction of Arm that it cannot disassemble.
+        let is_word = disassembly.starts_with(".byte") && disassembly.contains(',');
+        let text = match bytes.try_into() {
+            Ok(word) if is_word => format!(".inst {:#010x}", u32::from_le_bytes(word)),
+            _ => disassembly.into(),
+        };
+        let comment = format!("{address:#x}:  {encoding}  {text}").trim_end().into();
         Item { name: "code".into(), comment, ..Item::memory(address, bytes.into(), Role::Setting) }
     }
 
     /// Returns the line that the harness prints for this value.
     pub(super) fn line(&self) -> String {
         format!("{}={}", self.name, hex::encode(Vec::from_iter(self.value.iter().rev().copied())))
+    }
+
+    /// Returns whether the item is printed, and its recorded value is known.
+    pub(super) fn is_recorded(&self) -> bool {
+        matches!(self.role, Role::Status | Role::Operand)
     }
 
     fn flags(&self) -> u32 {
@@ -106,19 +119,27 @@ impl Item {
     }
 }
 
+/// Returns the part of a printed line before its value.
+pub(super) fn name_of(line: &str) -> &str {
+    line.split('=').next().unwrap_or_default()
+}
+
 /// A harness with its items.
 #[derive(Clone)]
 pub(super) struct Program {
-    target: &'static Target,
+    pub(super) target: &'static Target,
     /// The registers and then the memory.
     data: Vec<Item>,
     code: Vec<Item>,
+    mode: String,
 }
 
 impl Program {
-    /// Fails if the items do not fit into the harness.
-    pub(super) fn new(target: &'static Target, data: Vec<Item>, code: &[Item]) -> Result<Program> {
-        let program = Program { target, data, code: code.into() };
+    /// Returns the program that runs `excerpt`. Fails if that does not fit into the harness.
+    pub(super) fn new(target: &'static Target, excerpt: &Excerpt) -> Result<Program> {
+        let Setup { items, mode } = (target.setup)(&excerpt.before)?;
+        let data = [items, excerpt.memory.clone()].concat();
+        let program = Program { target, data, code: excerpt.instructions.clone(), mode };
         let bytes: usize = program.items().map(|item| HEADER_BYTES + item.padded_value().len()).sum();
         let pages =
             BTreeSet::from_iter(program.items().filter(|item| item.is_memory).map(|item| item.place >> 12));
@@ -145,23 +166,46 @@ impl Program {
         program
     }
 
-    /// Returns the program with invalid instructions in the place of the code.
+    /// Returns the program with trapping instructions in the place of the code.
     pub(super) fn without_code(&self) -> Program {
         let mut program = self.clone();
-        program.code.iter_mut().for_each(|item| item.value.fill(FILLER));
+        program.code.iter_mut().for_each(|item| item.value.fill(self.target.trap_byte));
         program
     }
 
-    pub(super) fn printed_names(&self) -> Vec<&str> {
-        self.items().filter(|item| item.role != Role::Setting).map(|item| item.name.as_str()).collect()
+    /// Returns whether `lines` are the whole output of a run.
+    pub(super) fn is_complete(&self, lines: &[String]) -> bool {
+        let printed = self.items().filter(|item| item.role != Role::Setting);
+        printed.map(|item| item.name.as_str()).eq(lines.iter().map(|line| name_of(line)))
+    }
+
+    /// Returns whether `lines` are the output of a run that has left the loaded registers unchanged.
+    pub(super) fn has_loaded(&self, lines: &[String]) -> bool {
+        let mut registers = self.data.iter().filter(|item| !item.is_memory && item.is_recorded());
+        self.is_complete(lines) && registers.all(|item| lines.contains(&item.line()))
+    }
+
+    /// Explains the mode and the output to a reader of the bug report.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let mut notes = vec![
+            format!("The code runs {}.", self.mode),
+            format!(
+                "The program regains control with a trap after the code, which prints {}.",
+                self.target.normal_end
+            ),
+            "Memory that the code did not use in the original guest is unmapped or filled with a pattern."
+                .into(),
+        ];
+        let has_memory = self.data.iter().any(|item| item.is_memory);
+        notes.extend(
+            has_memory.then(|| "Memory is shown as little-endian words, with ff for unused bytes.".into()),
+        );
+        notes
     }
 
     /// Returns the initial values of the recorded registers and memory.
     pub(super) fn inputs(&self) -> Vec<String> {
-        self.items()
-            .filter(|item| matches!(item.role, Role::Status | Role::Operand))
-            .map(Item::line)
-            .collect()
+        self.items().filter(|item| item.is_recorded()).map(Item::line).collect()
     }
 
     pub(super) fn image(&self) -> Vec<u8> {
@@ -189,7 +233,7 @@ impl Program {
         let arch = self.target.arch;
         let mut text = format!(
             "/* Loads the items at the end of this file, and runs the code among them at its original address. All other memory\n \
-             * is unmapped or holds invalid instructions, so the CPU traps after the code. The program then prints the items.\n \
+             * is unmapped or holds trapping instructions, so the CPU traps after the code. The program then prints the items.\n \
              *\n \
              *   {arch}-linux-gnu-as -o reproducer.o reproducer.S\n \
              *   {arch}-linux-gnu-objcopy -O binary -j .text reproducer.o reproducer.bin\n \

@@ -1,8 +1,9 @@
 //! The harness of each architecture, and the places at which it keeps the registers.
 
-use super::excerpt::State;
+use super::excerpt::{Excerpt, State};
 use super::program::Role::{Operand, Outcome, Setting, Status};
 use super::program::{Item, Role};
+use crate::observe::instructions::InstructionSet;
 use crate::qemu::registers::numbers;
 use anyhow::{Context, Result, ensure};
 
@@ -16,8 +17,19 @@ pub(super) struct Target {
     /// The result of assembling `source`, from `harness/build`.
     pub(super) harness: &'static [u8],
     pub(super) has_reset_vector: bool,
-    /// Returns the items that give the CPU a state.
-    pub(super) items: fn(&State) -> Result<Vec<Item>>,
+    /// The byte with which the harness fills each page, and the line that it prints after a trap there.
+    pub(super) trap_byte: u8,
+    pub(super) normal_end: &'static str,
+    /// Fails for code that the harness is known not to support.
+    pub(super) check: fn(&Excerpt) -> Result<()>,
+    pub(super) setup: fn(&State) -> Result<Setup>,
+}
+
+/// The items that give the CPU a state.
+pub(super) struct Setup {
+    pub(super) items: Vec<Item>,
+    /// The end of a sentence that starts with "The code runs".
+    pub(super) mode: String,
 }
 
 static TARGETS: [Target; 3] = [
@@ -28,7 +40,10 @@ static TARGETS: [Target; 3] = [
         source: include_str!("harness/x86_64.S"),
         harness: include_bytes!("harness/x86_64.bin"),
         has_reset_vector: true,
-        items: x86_64,
+        trap_byte: 0xcc,
+        normal_end: "trap=03",
+        check: |_| Ok(()),
+        setup: x86_64,
     },
     Target {
         arch: "aarch64",
@@ -37,7 +52,10 @@ static TARGETS: [Target; 3] = [
         source: include_str!("harness/aarch64.S"),
         harness: include_bytes!("harness/aarch64.bin"),
         has_reset_vector: false,
-        items: aarch64,
+        trap_byte: 0xff,
+        normal_end: "esr=0000000002000000",
+        check: check_aarch64,
+        setup: aarch64,
     },
     Target {
         arch: "riscv64",
@@ -46,7 +64,10 @@ static TARGETS: [Target; 3] = [
         source: include_str!("harness/riscv64.S"),
         harness: include_bytes!("harness/riscv64.bin"),
         has_reset_vector: false,
-        items: riscv64,
+        trap_byte: 0xff,
+        normal_end: "mcause=0000000000000002",
+        check: |_| Ok(()),
+        setup: riscv64,
     },
 ];
 
@@ -119,7 +140,7 @@ impl<'a> Items<'a> {
 }
 
 /// Runs 16-bit and 32-bit code in compatibility mode, with segments that have the recorded bases.
-fn x86_64(state: &State) -> Result<Vec<Item>> {
+fn x86_64(state: &State) -> Result<Setup> {
     let mut items = Items { state, list: vec![] };
     let cr4 = items.traced_number("cr4").context(NO_REGISTERS)?;
     items.set("cr4", 0x4b8, 4, cr4 & CR4_KEPT | CR4_PAE, Setting);
@@ -132,8 +153,10 @@ fn x86_64(state: &State) -> Result<Vec<Item>> {
     let (code_base, code_attributes) = segment(&items, "cs")?;
     // The monitor names the registers after the mode.
     let is_long = code_attributes & LONG_SEGMENT != 0 && items.dumped("RIP").is_some();
+    let mut bases = vec![];
     for (index, name) in ["es", "cs", "ss", "ds", "fs", "gs"].into_iter().enumerate() {
         let (base, attributes) = segment(&items, name)?;
+        bases.extend((base != 0).then(|| format!("{name}={base:#x}")));
         let kind = if name == "cs" { 0x9b00 | (u64::from(is_long) * LONG_SEGMENT) } else { 0x9300 };
         let high = 0x8f_0000 | kind | level << 13 | attributes & WIDE_SEGMENT;
         let descriptor = 0xffff | (base & 0xff_ffff) << 16 | high << 32 | (base >> 24 & 0xff) << 56;
@@ -172,18 +195,44 @@ fn x86_64(state: &State) -> Result<Vec<Item>> {
     items.set("trap", 0x478, 1, 0, Outcome);
     items.set("error_code", 0x480, 4, 0, Outcome);
     items.set("cr2", 0x4b0, 8, 0, Outcome);
-    Ok(items.list)
+    let bits = if is_long { 64 } else { 16 << u8::from(code_attributes & WIDE_SEGMENT != 0) };
+    let bases = if bases.is_empty() {
+        String::new()
+    } else {
+        format!(", with the segment bases {}", bases.join(" "))
+    };
+    Ok(Setup { items: items.list, mode: format!("as {bits}-bit code at privilege level {level}{bases}") })
 }
 
-/// Runs the code of EL2 and EL3 at EL1.
-fn aarch64(state: &State) -> Result<Vec<Item>> {
-    let mut items = Items { state, list: vec![] };
+fn check_aarch64(excerpt: &Excerpt) -> Result<()> {
+    let items = Items { state: &excerpt.before, list: vec![] };
     ensure!(
         items.dumped("R00").is_none(),
         "the instruction is 32-bit code, and reproducers for Arm need 64-bit code"
     );
+    ensure!(
+        items.dumped_numbers("SVCR").first().is_none_or(|modes| *modes == 0),
+        "reproducers cannot load the state of SME"
+    );
+    for (step, _) in &excerpt.steps {
+        ensure!(
+            !InstructionSet::Arm.writes_directly(&step.bytes),
+            "QEMU hides the stores of `dc zva` and of MOPS"
+        );
+        let mut addresses = step.accesses.iter().map(|access| access.address).chain([step.pc]);
+        ensure!(
+            addresses.all(|address| matches!(address >> 48 & 0xff, 0 | 0xff)),
+            "reproducers for Arm cannot map addresses of more than 48 bits"
+        );
+    }
+    Ok(())
+}
+
+fn aarch64(state: &State) -> Result<Setup> {
+    let mut items = Items { state, list: vec![] };
     let status = items.traced_number("cpsr").context(NO_REGISTERS)?;
-    items.set("level", 0x110, 1, u64::from(status & 0xc != 0), Setting);
+    let level = status >> 2 & 3;
+    items.set("level", 0x110, 1, level.min(1), Setting);
     items.copy_series("x", 31, 0, 8);
     items.copy("sp", 0xf8, 8, Operand);
     items.set("nzcv", 0x108, 4, status & 0xf000_0000, Status);
@@ -204,14 +253,20 @@ fn aarch64(state: &State) -> Result<Vec<Item>> {
     items.set("pc", 0x100, 8, state.next.pc, Status);
     items.set("esr", 0x118, 8, 0, Outcome);
     items.set("far", 0x120, 8, 0, Outcome);
-    Ok(items.list)
+    let mode = match level {
+        0 | 1 => format!("at EL{level}"),
+        _ => format!("at EL1, although the guest ran it at EL{level}"),
+    };
+    Ok(Setup { items: items.list, mode })
 }
 
-/// Runs the code of machine mode in supervisor mode.
-fn riscv64(state: &State) -> Result<Vec<Item>> {
+fn riscv64(state: &State) -> Result<Setup> {
     let mut items = Items { state, list: vec![] };
     items.traced("ra").context(NO_REGISTERS)?;
-    items.set("mode", 0x100, 1, u64::from(items.traced_number("priv") != Some(0)), Setting);
+    let level = items.traced_number("priv");
+    items.set("mode", 0x100, 1, u64::from(level != Some(0)), Setting);
+    items.set("float_bytes", 0x158, 1, items.traced("ft0").map_or(0, <[u8]>::len) as u64, Setting);
+    items.set("has_fflags", 0x160, 1, items.traced("fflags").is_some().into(), Setting);
     for (index, name) in RISCV_GENERAL.split(' ').enumerate() {
         items.copy(name, 8 + 8 * index, 8, Operand);
     }
@@ -221,6 +276,7 @@ fn riscv64(state: &State) -> Result<Vec<Item>> {
     items.copy("fflags", 0x118, 1, Status);
     items.copy("frm", 0x120, 1, Status);
     if let Some(vector) = items.traced("v0") {
+        items.set("has_vectors", 0x168, 1, 1, Setting);
         items.copy_series("v", 32, 0x400, vector.len());
         for (index, name) in ["vl", "vtype", "vstart", "vxrm", "vxsat"].into_iter().enumerate() {
             items.copy(name, 0x128 + 8 * index, 8, Status);
@@ -229,5 +285,10 @@ fn riscv64(state: &State) -> Result<Vec<Item>> {
     items.set("pc", 0, 8, state.next.pc, Status);
     items.set("mcause", 0x108, 8, 0, Outcome);
     items.set("mtval", 0x110, 8, 0, Outcome);
-    Ok(items.list)
+    let mode = match level {
+        Some(0) => "in user mode",
+        Some(3) => "in supervisor mode, although the guest ran it in machine mode",
+        _ => "in supervisor mode",
+    };
+    Ok(Setup { items: items.list, mode: mode.into() })
 }

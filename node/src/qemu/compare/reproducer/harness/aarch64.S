@@ -206,16 +206,20 @@ locate:	ldr x1, [x21]
 2:	str x5, [x4, -8]!
 	tst x4, 4095
 	b.ne 2b
-	add x0, x0, 0x700
-	ldr x4, [sp, LEVEL]
-	cbnz x4, 5f
-	add x0, x0, 0x40		/* EL0 may use the page. */
+	add x0, x0, 0x740
 5:	str x0, [x3, x20]
 3:	and x0, x0, ~4095
 	sub x2, x2, 9
 	cmp x2, 3
 	b.ne 1b
-	and x1, x1, 4095
+	ldr w4, [x21, 12]		/* EL1 cannot run the code in a page that EL0 may write. */
+	tst w4, PRINTED
+	ldr x4, [sp, LEVEL]
+	ccmp x4, 1, 0, eq
+	b.ne 6f
+	add x4, x0, 0x703
+	str x4, [x3, x20]
+6:	and x1, x1, 4095
 	add x0, x0, x1
 	add x0, x0, x20
 4:	ret

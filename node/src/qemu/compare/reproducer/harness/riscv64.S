@@ -15,19 +15,36 @@
 	.set VXRM, 0x140
 	.set VXSAT, 0x148
 	.set NEXT_PAGE, 0x150
+	.set FLOAT_BYTES, 0x158
+	.set HAS_FFLAGS, 0x160
+	.set HAS_VECTORS, 0x168
 	.set FLOATS, 0x200
 	.set VECTORS, 0x400
 	.set TABLE, BASE + 0x200000
 
 	.option norelax
 	.option arch, rv64imafdv_zicsr
-	.macro unless_extension bit, label; csrr t0, misa; srli t0, t0, \bit; andi t0, t0, 1; beqz t0, \label; .endm
+	.macro unless_vectors label; ld t0, HAS_VECTORS(sp); beqz t0, \label; .endm
 	.macro load_csr name, place; ld t0, \place(sp); csrw \name, t0; .endm
 	.macro save_csr name, place; csrr t0, \name; sd t0, \place(sp); .endm
 	.macro each_float operation
 	.irp n, 0,1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16,17,18,19,20,21,22,23,24,25,26,27,28,29,30,31
 	\operation f\n, FLOATS + 8 * \n(sp)
 	.endr
+	.endm
+	.macro floats single, double, control
+	ld t0, FLOAT_BYTES(sp)
+	beqz t0, 8f
+	addi t0, t0, -4
+	beqz t0, 7f
+	each_float \double
+	j 8f
+7:	each_float \single
+8:	ld t0, HAS_FFLAGS(sp)
+	beqz t0, 9f
+	\control fflags, FFLAGS
+	\control frm, FRM
+9:
 	.endm
 	.macro each_vector operation
 	addi t0, sp, VECTORS
@@ -72,11 +89,8 @@ start:	auipc t0, 0			/* Allow all accesses. A CPU without PMP traps to the same 
 	li t1, 0x2200			/* Turn on floating point and vectors. */
 	or t0, t0, t1
 	csrw mstatus, t0
-	unless_extension 3, 1f
-	each_float fld
-	load_csr fflags, FFLAGS
-	load_csr frm, FRM
-1:	unless_extension 21, 1f
+	floats flw, fld, load_csr
+	unless_vectors 1f
 	each_vector vl8re8.v
 	ld t0, VL(sp)
 	ld t1, VTYPE(sp)
@@ -173,11 +187,8 @@ trap:	csrrw sp, mscratch, sp
 	save_csr mepc, 0
 	save_csr mcause, MCAUSE
 	save_csr mtval, MTVAL
-	unless_extension 3, 1f
-	each_float fsd
-	save_csr fflags, FFLAGS
-	save_csr frm, FRM
-1:	unless_extension 21, 1f
+	floats fsw, fsd, save_csr
+	unless_vectors 1f
 	save_csr vl, VL
 	save_csr vtype, VTYPE
 	save_csr vstart, VSTART

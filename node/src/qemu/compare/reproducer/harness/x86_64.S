@@ -6,6 +6,8 @@
 	.set TSS, 0x6000
 	.set STATE, 0x8000		/* The registers: the area of xsave, and then the following. */
 	.set GENERAL, STATE + 0x400	/* rax to r15 without rsp, the trap, its error code, and the frame of iretq. */
+	.set TRAP, STATE + 0x478
+	.set RIP, STATE + 0x488
 	.set RFLAGS, STATE + 0x498
 	.set FRAME_END, STATE + 0x4b0
 	.set CR2, STATE + 0x4b0
@@ -75,15 +77,17 @@ high:	mov %cr3, %rax
 
 	lea IDT(%rbp), %rdi		/* Send each exception to its stub, with the frame in the registers' place. */
 	mov $ROM + stubs - start, %ebx
-1:	mov $0x000f8e0100080000, %rax
+1:	mov $0x000fee0100080000, %rax
 	mov %bx, %ax
 	mov %rax, (%rdi)
 	lea (%rbp), %rax
 	shr $32, %rax
 	mov %rax, 8(%rdi)
-	add $16, %rdi
+	cmp $ROM + trap - 16 - start, %ebx	/* The last stub also serves the vectors from 32. */
+	je 2f
 	add $16, %ebx
-	cmp $ROM + trap - start, %ebx
+2:	add $16, %rdi
+	cmp $IDT + 4096, %edi
 	jne 1b
 	lea FRAME_END(%rbp), %rdi
 	mov %rdi, TSS + 36(%rbp)
@@ -94,7 +98,7 @@ high:	mov %cr3, %rax
 	mov %rax, GDT + 8(%rbp)
 	lea GDT(%rbp), %rax
 	push %rax
-	pushw $0x1ff
+	pushw $0xfff
 	lgdt (%rsp)
 	lea IDT(%rbp), %rax
 	mov %rax, 2(%rsp)
@@ -157,7 +161,10 @@ trap:	.irp r, r15, r14, r13, r12, r11, r10, r9, r8, rbp, rdi, rsi, rdx, rcx, rbx
 	lea -GENERAL(%rsp), %rbp
 	lea STATE(%rbp), %rsp
 	andl $~0x10000, RFLAGS(%rbp)	/* Ignore the resume flag. */
-	mov %cr2, %rax
+	cmpb $3, TRAP(%rbp)		/* The code has ended before the int3. */
+	jne 1f
+	decq RIP(%rbp)
+1:	mov %cr2, %rax
 	mov %rax, CR2(%rbp)
 	fxsave64 STATE(%rbp)
 	testl $0x40000, CR4(%rbp)
@@ -243,8 +250,8 @@ locate:	mov (%r8), %rsi
 	jne 3f
 	add %rbp, %rdi
 	mov $4096, %eax
-2:	movq $-1, -8(%rdi, %rax)
-	sub $8, %eax
+2:	movl $0xcccccccc, -4(%rdi, %rax)	/* int3 */
+	sub $4, %eax
 	jnz 2b
 3:	mov (%rdx), %rdi
 	and $~4095, %rdi
