@@ -177,6 +177,9 @@ fn confirm(job: &mut Job) {
     let skips_baseline = !job.is_qemu() && findings(job).next().is_some();
     let Some(mut judgement) = replay::judge_span(job, bad, skips_baseline) else { return };
     let is_narrowed = tasks_in_phase(job, Phase::Narrowing).next().is_some();
+    if judgement.conclusion != Conclusion::Unreplayable && !is_narrowed && job.restart_hunt(bad) {
+        return;
+    }
     match judgement.conclusion {
         Conclusion::Diverged if !job.is_unchanged() && !is_narrowed => narrow(job, bad),
         Conclusion::Unreplayable if job.is_unchanged() && !is_narrowed && should_locate_stop(job, bad) => {

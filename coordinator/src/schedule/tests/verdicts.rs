@@ -220,6 +220,24 @@ fn hunt_narrows_a_qemu_divergence_only_if_the_baseline_matches() {
 }
 
 #[test]
+fn hunt_starts_again_from_power_on_if_the_baseline_diverges_from_a_snapshot() {
+    // The second span diverges twice. Its baseline diverges from the snapshot, but matches from power-on.
+    for (results, phase) in
+        [("m111m77m", Phase::Narrowing), ("m331m77m", Phase::Narrowing), ("m111mm", Phase::Tracing)]
+    {
+        let mut job = start(JobKind::Hunt, QEMU, CANDIDATE, 3).jobs["j"].clone();
+        job.tasks[1].span.from_icount = 100;
+        for result in results.chars() {
+            let mut s = take_over(&job);
+            run_next(&mut s, result);
+            job = s.jobs["j"].clone();
+        }
+        let span = &job.tasks.last().unwrap().span;
+        assert_eq!((job.phase, span.from_icount, span.to_event), (phase, 0, 0), "{results}");
+    }
+}
+
+#[test]
 fn only_a_node_that_can_follow_gets_an_open_recording() {
     let target = Target { build: "b".into(), against: "b".into(), ..Target::default() };
     let mut s = take_over(&Job::verification(target, None, "", 0, 0));

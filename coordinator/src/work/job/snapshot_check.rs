@@ -32,9 +32,9 @@ pub struct SnapshotAttempt {
 }
 
 impl Job {
-    /// Returns whether a divergence in this job must be confirmed by a replay from power-on. A hunt against
-    /// another build needs no confirmation, because both builds start from the same snapshot, so a faulty
-    /// snapshot affects both alike. For another release of QEMU, see [`Job::retry_first_difference`].
+    /// Returns whether a divergence in this job must be confirmed by a replay from power-on. In a hunt against another
+    /// build, the baseline shows a faulty snapshot; see [`Job::restart_hunt`]. For another release of QEMU, see
+    /// [`Job::retry_first_difference`].
     pub fn needs_snapshot_check(&self) -> bool {
         self.build.starts_with(BUILD_PREFIX)
             && (self.kind == JobKind::Replay || self.is_unchanged())
@@ -76,12 +76,7 @@ impl Job {
         let waiting = Vec::from_iter(self.tasks.iter_mut().filter(is_untried));
         let [_, .., last] = &waiting[..] else { return };
         let merged = Task::new(Work::Replay, Phase::Spans, last.span.extended_to_power_on());
-        for task in waiting {
-            task.state = TaskState::Dropped;
-            task.is_merged = true;
-            // An older coordinator reports this, because it does not know the flag.
-            task.error = "it was merged into a later span; replay the recording again".into();
-        }
+        waiting.into_iter().for_each(Task::merge);
         self.tasks.push(merged);
     }
 
@@ -96,28 +91,56 @@ impl Job {
         let Some(verdict) = task.verdict().filter(|_| self.is_qemu() && diverged_at_end).cloned() else {
             return false;
         };
+        // The judgement on the first span is stricter, so that span always gets its own replay.
+        let is_shared = index > 0 && self.kind == JobKind::Replay && self.tasks.iter().any(Task::is_replaced);
+        self.requeue_as_whole(index, verdict);
+        if is_shared {
+            self.tasks[index].state = TaskState::Dropped;
+            self.tasks[index].error.clear();
+        }
+        true
+    }
+
+    /// Replaces the span at `index` and all later ones by a replay of the whole recording, if the baseline of a hunt has
+    /// diverged from that span's snapshot. Otherwise returns false and changes nothing.
+    pub fn restart_hunt(&mut self, index: usize) -> bool {
+        let task = &self.tasks[index];
+        let is_faulty = task.span.from_icount > 0
+            && self.is_qemu()
+            && !self.is_on_other_release()
+            && self.confirming(index).any(|task| task.is_baseline && task.is_match() == Some(false));
+        let Some(verdict) = task.verdict().filter(|_| is_faulty).cloned() else { return false };
+        self.requeue_as_whole(index, verdict);
+        let count = self.span_count();
+        self.tasks[index + 1..count].iter_mut().for_each(Task::merge);
+        true
+    }
+
+    fn requeue_as_whole(&mut self, index: usize, verdict: Verdict) {
         let last = &self.tasks[self.span_count() - 1].span;
         let whole = Span { instructions: last.extended_to_power_on().instructions, ..Span::default() };
         for other in self.tasks.iter_mut().filter(|other| other.confirms == Some(index)) {
             other.confirms = None;
         }
-        // The judgement on the first span is stricter, so that span always gets its own replay.
-        let is_shared = index > 0 && self.kind == JobKind::Replay && self.tasks.iter().any(Task::is_replaced);
         let task = &mut self.tasks[index];
         let node = task.node.clone();
         let elapsed_us = task.elapsed_us;
         task.requeue(whole, verdict, &node, elapsed_us);
         task.snapshot_attempt.iter_mut().for_each(|attempt| attempt.is_replaced = true);
-        if is_shared {
-            task.state = TaskState::Dropped;
-            task.error.clear();
-        }
         self.phase = Phase::Spans;
-        true
     }
 }
 
 impl Task {
+    /// Drops the task, because another one replays its span.
+    fn merge(&mut self) {
+        self.state = TaskState::Dropped;
+        self.is_merged = true;
+        self.result = None;
+        // An older coordinator reports this, because it does not know the flag.
+        self.error = "it was merged into another span; replay the recording again".into();
+    }
+
     /// Requeues the task to replay from power-on if the task started from a snapshot, `verdict` is a
     /// divergence, and the task has not been requeued this way before. Otherwise returns false and changes
     /// nothing.
