@@ -1,4 +1,4 @@
-//! Prepares recordings for a test of another release of QEMU.
+//! Adds snapshots to recordings before a long hunt, or a test of another release of QEMU.
 //!
 //! Releases really differ, often in the tables that firmware reads. Each span must therefore start from its own snapshot,
 //! so that one difference does not hide the rest of the recording.
@@ -15,6 +15,7 @@ use heddle_proto::qemu::is_other_release;
 use heddle_proto::v1;
 use heddle_proto::wire::{JobState, RecordingState};
 use heddle_qemu::capabilities::{Capabilities, Quirk};
+use heddle_qemu::command::has_nvme;
 use std::time::{Duration, Instant};
 
 /// The number of snapshots that a recording gets if it has none.
@@ -34,16 +35,25 @@ pub async fn add_snapshots(
     scheduling: &Scheduling,
     timeout: &mut Option<u64>,
 ) -> Result<()> {
-    let lacking =
-        recordings.iter().filter(|recording| is_tested(recording, against) && lacks_snapshots(recording));
+    let tested = recordings.iter().filter(|recording| is_tested(recording, against));
+    add_missing(cluster, tested, "so that one difference does not hide the others", scheduling, timeout).await
+}
+
+/// Like [`add_snapshots`], for any QEMU recordings. `purpose` completes the message to the user.
+pub async fn add_missing(
+    cluster: &Cluster,
+    recordings: impl IntoIterator<Item = &Recording>,
+    purpose: &str,
+    scheduling: &Scheduling,
+    timeout: &mut Option<u64>,
+) -> Result<()> {
+    let lacking = recordings.into_iter().filter(|recording| lacks_snapshots(recording));
     let entries = Vec::from_iter(lacking.map(|recording| Entry::new(recording, None)));
     if entries.is_empty() {
         return Ok(());
     }
     let count = counted(entries.len(), "recording");
-    output::eprint_line(format_args!(
-        "heddle: adding snapshots to {count}, so that one difference does not hide the others"
-    ));
+    output::eprint_line(format_args!("heddle: adding snapshots to {count}, {purpose}"));
     let plan = user_work(JobSpec::Index { snapshots: SNAPSHOTS }, scheduling).batch_plan(count);
     let batch = plan.id.clone();
     let started = Instant::now();
@@ -79,12 +89,20 @@ async fn index(cluster: &Cluster, plan: v1::BatchPlan, entries: Vec<Entry>) -> R
     failure.map_or(Ok(()), Err)
 }
 
+/// Returns whether the recording's QEMU is known not to save its state. Most versions cannot save an NVMe controller, and one
+/// that can has usually saved the final state.
+pub(super) fn is_unsavable(Recording { row, manifest }: &Recording) -> bool {
+    row.snapshots.is_empty() && manifest.qemu().is_some_and(|spec| has_nvme(&spec.arguments))
+}
+
 /// Returns whether a finished recording has only one span, although its board could replay from snapshots.
-fn lacks_snapshots(Recording { row, manifest }: &Recording) -> bool {
+fn lacks_snapshots(recording: &Recording) -> bool {
+    let Recording { row, manifest } = recording;
     let inside = manifest.first_icount(&row.snapshots) + 1..row.committed_icount;
     let faults = [Quirk::OmitsTimer, Quirk::UnreliableSnapshots, Quirk::CrashesWhenSaving];
     row.state != RecordingState::Recording
         && !inside.is_empty()
+        && !is_unsavable(recording)
         && !row.snapshots.iter().any(|snapshot| inside.contains(&snapshot.icount))
         && Capabilities::of_recording(manifest)
             .is_some_and(|qemu| !faults.into_iter().any(|fault| qemu.has(fault)))

@@ -1,5 +1,6 @@
 //! Sends questions about executions to the cluster. The commands that query, profile and locate share this code.
 
+use super::other_release::is_unsavable;
 use crate::args::{Format, PositionArg, Scheduling};
 use crate::catalog::recordings::Recording;
 use crate::cluster::{Cluster, user_work};
@@ -14,7 +15,6 @@ use heddle_link::channel::connect;
 use heddle_proto::query::profile::Profile;
 use heddle_proto::query::{Answer, Query, QueryOptions, Question, Search, Subject, SymbolFile, split_line};
 use heddle_proto::{RecordingId, v1};
-use heddle_qemu::command::has_nvme;
 use std::collections::HashSet;
 use tonic::{Code, Status};
 
@@ -76,10 +76,7 @@ pub async fn index_on_first_use(
     // A snapshot close to either end does not shorten the longest span.
     let middle = first + length / 16..row.committed_icount - length / 16;
     let can_be_split = row.snapshots.iter().any(|snapshot| middle.contains(&snapshot.icount));
-    // Most versions of QEMU cannot save an NVMe controller. One that can has usually saved the final state.
-    let is_unsavable =
-        row.snapshots.is_empty() && manifest.qemu().is_some_and(|spec| has_nvme(&spec.arguments));
-    if spans == Some(1) || is_unsavable || length < INDEXED_INSTRUCTIONS_MIN || can_be_split {
+    if spans == Some(1) || is_unsavable(recording) || length < INDEXED_INSTRUCTIONS_MIN || can_be_split {
         return;
     }
     let name = plain(&manifest.name);

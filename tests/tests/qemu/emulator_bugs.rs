@@ -117,7 +117,7 @@ fn hunt_finds_an_overwritten_result_within_its_budget() {
     assert_eq!(report["finding"]["masked"], json!({ "from": icount, "to": icount + 2 }));
     let limited =
         site.heddle(&format!("hunt g --budget 4000 --against {}", site.candidate(NO_BSWAP))).expect(0).out;
-    assert!(limited.contains("registers only after the first 4,000;"), "{limited}");
+    assert!(limited.contains("registers only for the first 4,000 instructions;"), "{limited}");
 }
 
 #[test]
@@ -129,6 +129,23 @@ fn hunt_finds_a_stored_result_beyond_its_budget() {
         let line = format!("hunt g -o json --budget 10 --against {}", site.candidate(WRONG_FSQRT));
         assert_blames(&site.heddle(&line).expect(3).json(), "fsqrt", false);
     }
+}
+
+#[test]
+fn hunt_adds_snapshots_to_a_long_recording() {
+    let code = format!("mov $200000000, %ecx; 1: loop 1b; {BSWAP}; mov %eax, 0x5000");
+    let report = Site::new(qemu_path("x86_64")).hunt_pc(NO_BSWAP, &code);
+    assert_blames(&report, "bswap", false);
+    assert!(report["last_good_snapshot"].as_u64().unwrap() > 0, "{report}");
+}
+
+#[test]
+fn hunt_compares_the_values_written_to_a_device_on_qemu_10() {
+    // The wrong value goes straight to the I/O APIC's index register.
+    let code = "mov $3, %eax; mov %eax, 0xfec00000; lock xadd %eax, 0xfec00000; movl $0, 0xfec00000; work";
+    let bug = Bug::Calls("tcg_gen_atomic_fetch_add_i64_chk", "tcg_gen_atomic_fetch_xor_i64_chk");
+    let report = Site::new(newer_qemu(10, "x86_64")).hunt_pc(bug, code);
+    assert_blames(&report, "lock xadd", true);
 }
 
 #[test]

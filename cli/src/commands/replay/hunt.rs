@@ -16,6 +16,7 @@ use crate::work::locate::{self, Point};
 use crate::work::{batch, local_replay, other_release};
 use anyhow::Result;
 use heddle_coordinator_client::{JobSpec, Request};
+use heddle_proto::qemu::BUILD_PREFIX;
 use heddle_proto::report::{
     DivergenceReport, EventLine, Explanation, HuntResult, Interval, Judgement, Reproducer, WithJudgement,
 };
@@ -25,6 +26,9 @@ use heddle_proto::{Event, Position, v1};
 use heddle_store::log;
 use serde::Serialize;
 use std::time::Instant;
+
+/// The length from which a QEMU recording gets snapshots first. Narrowing a span costs over ten times as much as replaying it.
+const SPLIT_INSTRUCTIONS_MIN: u64 = 200_000_000;
 
 /// The JSON and YAML output of the command.
 #[derive(Serialize)]
@@ -61,7 +65,7 @@ pub async fn run(cluster: &Cluster, mut command: Hunt, format: Format) -> Result
         )
         .await;
     }
-    let recording = recordings::find(&cluster.store, &command.recording).await?;
+    let mut recording = recordings::find(&cluster.store, &command.recording).await?;
     if command.batch.dry_run {
         return recordings::print_dry_run(&[recording], "hunted", format);
     }
@@ -74,13 +78,30 @@ pub async fn run(cluster: &Cluster, mut command: Hunt, format: Format) -> Result
     let overrides = store_overrides(cluster, &recording, &command).await?;
     let replaces_builtin_files = recording.manifest.builtin().is_some() && !overrides.is_empty();
     let mut timeout = command.timeout;
-    let mut work = work(overrides);
     let mut from = 0;
     if let Some(position) = &command.from {
         from = local_replay::icount(cluster, &recording, position).await?;
-        let recordings = std::slice::from_ref(&recording);
-        other_release::add_snapshots(cluster, recordings, against, &command.batch.scheduling, &mut timeout)
+    }
+    let length = recording
+        .row
+        .committed_icount
+        .saturating_sub(recording.manifest.first_icount(&recording.row.snapshots));
+    let is_other_build = |name: &str| name.starts_with(BUILD_PREFIX) && name != recording.manifest.build;
+    let wants_snapshots = match other_release::is_tested(&recording, against) {
+        // Another release usually differs near the start, where snapshots save nothing.
+        true => command.from.is_some(),
+        false => {
+            against.is_some_and(is_other_build) && overrides.is_empty() && length >= SPLIT_INSTRUCTIONS_MIN
+        }
+    };
+    if wants_snapshots {
+        let purpose = "so that the hunt narrows only a short span";
+        other_release::add_missing(cluster, [&recording], purpose, &command.batch.scheduling, &mut timeout)
             .await?;
+        recording.row = cluster.store.get(recording.id()).await?;
+    }
+    let mut work = work(overrides);
+    if command.from.is_some() {
         // A limit on the slots would make the hunt a batch, which has no start position.
         work.slots = 0;
     }
