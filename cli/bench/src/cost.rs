@@ -73,11 +73,16 @@ pub async fn wait_until_cluster_idle() {
 
 /// Runs a command to completion, and returns its cost and its standard output.
 pub fn timed(command: &mut Command) -> Result<(Cost, Vec<u8>)> {
+    timed_with_code(command, 0)
+}
+
+/// Like [`timed`], for a command that must exit with `code`.
+pub fn timed_with_code(command: &mut Command, code: u8) -> Result<(Cost, Vec<u8>)> {
     let before = process_cpu_seconds("self", true);
     let started_at = Instant::now();
     let done = command.stdin(Stdio::null()).output().context("cannot start the command")?;
     ensure!(
-        done.status.success(),
+        done.status.code() == Some(code.into()),
         "{:?} failed with {}: {}",
         command.get_program(),
         done.status,

@@ -2,6 +2,7 @@
 
 mod answers;
 mod gdb;
+mod hunt;
 mod seeks;
 
 use crate::boot::PC;
@@ -99,6 +100,11 @@ pub async fn query(command: BenchQuery, format: Format) -> Result<u8> {
         seeks.reverse_step(qemu, &mut rows).await?;
         seeks.faulty_snapshots(&command.guests.join("riscv"), &mut rows).await?;
         cluster.stop().await;
+    }
+    if let Some(candidate) = command.against.as_ref().filter(|_| is_wanted("hunt")) {
+        PC.check(&command.guests)?;
+        let arguments = [vec!["--".into()], PC.command_line(&command.guests, "5", 0)].concat();
+        hunt::measure(&arguments, &std::path::absolute(candidate)?, command.runs, &mut rows)?;
     }
     rows.print("query", format)?;
     Ok(OK)

@@ -289,8 +289,12 @@ pub struct BenchQuery {
         PossibleValue::new("qemu").help("A short Linux boot on QEMU"),
         PossibleValue::new("answers").help("Cached answers, answers from summaries, and a hunt"),
         PossibleValue::new("seeks").help("Backward moves in gdb, and spans on a board whose snapshots do not restore"),
+        PossibleValue::new("hunt").help("A hunt for the bug of --against in a Linux boot"),
     ])]
     pub part: Vec<String>,
+    /// A copy of the installed qemu-system-x86_64 with a bug that changes a Linux boot. The part `hunt` needs it.
+    #[arg(long, value_name = "QEMU", required_if_eq("part", "hunt"))]
+    pub against: Option<PathBuf>,
     /// Directory of the Linux guests that `tests/linux-guest` and `tests/riscv-guest` create.
     #[arg(long, value_name = "DIR", default_value = "target/guests")]
     pub guests: PathBuf,
