@@ -9,6 +9,7 @@
 //! - Without the instructions, both print the same.
 
 mod excerpt;
+mod item;
 mod plain_qemu;
 mod program;
 mod targets;
@@ -20,7 +21,8 @@ use anyhow::{Result, bail, ensure};
 use excerpt::{Excerpt, History};
 use heddle_proto::report::{Explanation, Reproducer, Reproduction};
 use heddle_proto::verdict::Finding;
-use program::{Item, Program, name_of};
+use item::{Item, name_of};
+use program::Program;
 use std::collections::BTreeSet;
 use targets::Target;
 

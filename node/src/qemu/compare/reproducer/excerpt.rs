@@ -1,6 +1,6 @@
 //! Cuts the instructions around a finding out of the recorded execution, with the state before and after them.
 
-use super::program::{FILLER, Item, Role};
+use super::item::{FILLER, Item, Role};
 use crate::qemu::compare::sampling::quiet_icount;
 use crate::qemu::compare::traces::{self, Executed};
 use crate::qemu::compare::{Side, lockstep};

@@ -1,8 +1,8 @@
 //! The harness of each architecture, and the places at which it keeps the registers.
 
 use super::excerpt::{Excerpt, State};
-use super::program::Role::{Operand, Outcome, Setting, Status};
-use super::program::{Item, Role};
+use super::item::Role::{Operand, Outcome, Setting, Status};
+use super::item::{Item, Role};
 use crate::observe::instructions::InstructionSet;
 use crate::qemu::registers::numbers;
 use anyhow::{Context, Result, ensure};
