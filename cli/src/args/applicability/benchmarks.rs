@@ -125,7 +125,16 @@ pub(super) const TABLE: &[Entry] = &[
         rules: &[],
     },
     Entry { commands: "bench exec", effective: "--guests --runs", rules: &[] },
-    Entry { commands: "bench verify, bench query", effective: "--part --guests --runs", rules: &[] },
+    Entry { commands: "bench verify", effective: "--part --guests --runs", rules: &[] },
+    Entry {
+        commands: "bench query",
+        effective: "--part --guests --runs",
+        rules: &[warn(
+            "--against",
+            mode("with this --part", "--part !--part=hunt"),
+            "it applies only to the part hunt",
+        )],
+    },
     Entry {
         commands: "bench archive",
         effective: "--kernel --initrd --boots --url",
