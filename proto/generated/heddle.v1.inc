@@ -3642,7 +3642,7 @@ pub struct SubmitRequest {
     /// For a hunt: the files, disks or log to replace on the candidate's side, as JSON.
     #[prost(bytes = "bytes", tag = "6")]
     pub side_b: ::prost::bytes::Bytes,
-    /// For an index job: the number of snapshots to create. For a hunt: its `--budget`, or 0.
+    /// For an index job: the number of snapshots to create. For a hunt: its `--budget` or 0, plus 2^31 for `--reproducer`.
     #[prost(uint32, tag = "7")]
     pub snapshots: u32,
     /// The batch whose divergence this job investigates, if any.
