@@ -22,6 +22,8 @@ pub const FILE_BYTES: usize = 256 << 20;
 pub const HEADER_BYTES: usize = 16;
 /// The most bytes of records. A larger size in the header means that later records were dropped.
 pub const RECORDS_BYTES_MAX: usize = FILE_BYTES - HEADER_BYTES;
+/// The size of the largest register that is traced, which is one of SVE.
+pub const REGISTER_BYTES_MAX: usize = 256;
 
 const IS_STORE: u16 = 1;
 const IS_DEVICE: u16 = 2;

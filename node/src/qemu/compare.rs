@@ -20,11 +20,12 @@ mod traces;
 use crate::error::Inconclusive;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::span::QemuSpan;
+use crate::qemu::timeline::is_trap;
 use anyhow::Result;
 use heddle_proto::report::Explanation;
 use heddle_proto::units::grouped;
 use heddle_proto::verdict::{Finding, Masked};
-use heddle_proto::{Body, CheckpointKind, Event, QemuEvent};
+use heddle_proto::{Body, CheckpointKind, Event};
 use lockstep::{Pass, Traced};
 use sampling::{Before, Probes, Report, Sampler, Searched};
 use std::ops::Range;
@@ -364,7 +365,7 @@ impl Search<'_> {
         let events = &self.a.span.events;
         let later = events[events.partition_point(|event| event.icount < icount)..].iter();
         let mut here = later.take_while(|event| event.icount == icount);
-        here.any(|event| matches!(event.body, Body::Qemu(QemuEvent::Interrupt | QemuEvent::Exception)))
+        here.any(is_trap)
     }
 }
 

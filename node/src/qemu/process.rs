@@ -51,7 +51,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const CLOSING_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(2);
 /// The address space that QEMU and TCG may use in addition to guest RAM.
-pub(crate) const OVERHEAD_BYTES: u64 = 8 << 30;
+const OVERHEAD_BYTES: u64 = 8 << 30;
 /// The CPU time after which the kernel kills a replay.
 const CPU_SECONDS_MAX: u64 = 24 * 3600;
 /// The maximum number of bytes that are read from QEMU's standard error.
@@ -321,16 +321,8 @@ impl Process {
     }
 
     fn limit(&self, mapped_bytes: u64, mode: TapMode) {
-        let memory = mapped_bytes.saturating_add(OVERHEAD_BYTES);
         // Only replays of finished logs have a CPU limit, because a user may record for any length of time.
-        let cpu = (mode == TapMode::Replay).then_some(CPU_SECONDS_MAX);
-        for (resource, limit) in
-            [(Resource::As, Some(memory)), (Resource::Cpu, cpu), (Resource::Core, Some(0))]
-        {
-            let limit = Rlimit { current: limit, maximum: limit };
-            // If the host already enforces a lower limit, this call fails and that limit stays in effect.
-            let _ = rustix::process::prlimit(Some(self.pid()), resource, limit);
-        }
+        limit_resources(self.pid(), mapped_bytes, (mode == TapMode::Replay).then_some(CPU_SECONDS_MAX));
     }
 
     /// Pins the process to a core that no other replay uses, if there is one. Returns the lock file that
@@ -552,6 +544,17 @@ impl Process {
         self.is_replaying = false;
         let _ = rustix::process::kill_process_group(self.pid(), Signal::KILL);
         let _ = self.child.wait();
+    }
+}
+
+/// Limits the address space and the CPU time of a QEMU that maps `mapped_bytes` for its guest, and forbids core dumps.
+pub(crate) fn limit_resources(pid: Pid, mapped_bytes: u64, cpu_seconds: Option<u64>) {
+    let memory = mapped_bytes.saturating_add(OVERHEAD_BYTES);
+    for (resource, limit) in
+        [(Resource::As, Some(memory)), (Resource::Cpu, cpu_seconds), (Resource::Core, Some(0))]
+    {
+        // If the host already enforces a lower limit, this call fails and that limit stays in effect.
+        let _ = rustix::process::prlimit(Some(pid), resource, Rlimit { current: limit, maximum: limit });
     }
 }
 

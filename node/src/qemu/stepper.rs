@@ -12,6 +12,7 @@ use crate::qemu::snapshot::{Captured, Tracker, capture, capture_for_comparison, 
 use crate::qemu::span::QemuSpan;
 use crate::qemu::span::launch::{RunOptions, RunningReplay};
 use crate::qemu::stall::{StallDetector, StallTimeout};
+use crate::qemu::timeline::is_trap;
 use crate::qemu::turns::Turns;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::socket_path::SocketPath;
@@ -90,9 +91,8 @@ impl Stepper {
         let mut cpu = span.first_cpu();
         let traps = started.feed.event_ranges().iter().filter_map(|range| {
             let event = span.events.get(range.event.checked_sub(span.from.event)? as usize)?;
-            let is_trap = matches!(event.body, Body::Qemu(QemuEvent::Interrupt | QemuEvent::Exception));
             cpu = event.body.next_cpu().unwrap_or(cpu);
-            is_trap.then_some((event.icount, Trap { end: range.end, cpu: cpu.into() }))
+            is_trap(event).then_some((event.icount, Trap { end: range.end, cpu: cpu.into() }))
         });
         Ok(Stepper {
             last_traps: traps.filter(|_| build.is_tapped).collect(),

@@ -9,6 +9,11 @@ use heddle_qemu::semihosting::HostCall;
 use heddle_store::log::LogReader;
 use std::time::Duration;
 
+/// Returns whether the guest takes an interrupt or an exception at `event`.
+pub(crate) fn is_trap(event: &Event) -> bool {
+    matches!(event.body, Body::Qemu(QemuEvent::Interrupt | QemuEvent::Exception))
+}
+
 /// Returns the first icount at which the guest's clock has reached `time`, or `None` if it never does.
 pub(crate) async fn icount_at_time(
     mut log: LogReader,

@@ -15,7 +15,7 @@ pub enum Reproduction {
     Refused(String),
 }
 
-/// A program, and what the two emulators have printed when they ran it.
+/// A program, with its output on both emulators.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Reproducer {
@@ -32,9 +32,9 @@ pub struct Reproducer {
     pub instructions: Vec<String>,
     /// The values that the program loads, as `NAME=VALUE`.
     pub inputs: Vec<String>,
-    /// The lines that the recording's emulator has printed.
+    /// The output of the recording's emulator.
     pub recorded: Vec<String>,
-    /// The lines that the candidate has printed. If it has failed, the last one says how.
+    /// The candidate's output. If the candidate has crashed or hung, the last line describes that failure.
     pub candidate: Vec<String>,
     /// Further remarks, as sentences.
     pub notes: Vec<String>,

@@ -4,7 +4,7 @@
 //! addresses, so no instruction has to be decoded. It jumps to the code, and prints the table after the next trap.
 //!
 //! A program is offered only if all of these hold:
-//! - The recording's emulator prints the recorded result. If a trap hides that result, a note says so.
+//! - The recording's emulator prints the recorded result. If a trap hides that result, the bug report has a note instead.
 //! - The candidate prints something else, and each prints the same again.
 //! - Without the instructions, both print the same.
 

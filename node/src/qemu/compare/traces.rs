@@ -1,7 +1,7 @@
 //! Compares two [traces](crate::observe::trace) instruction by instruction. It uses only the registers and values that
 //! both have.
 
-use crate::observe::trace::{Access, Record};
+use crate::observe::trace::{Access, REGISTER_BYTES_MAX, Record};
 use heddle_proto::units::grouped;
 use heddle_qemu::adaptation::fields::RESUME_FLAG;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,8 +14,6 @@ pub(super) const EXIT: &str = "wrong kind";
 const PAGE: u64 = 4096;
 /// The most registers of a CPU that are compared.
 const REGISTERS_MAX: usize = 512;
-/// The size of the largest register, which is one of SVE.
-const REGISTER_BYTES_MAX: usize = 256;
 /// The most differing words of memory that a difference lists.
 const STORES_LISTED_MAX: usize = 8;
 

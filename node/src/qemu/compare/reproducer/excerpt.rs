@@ -7,9 +7,9 @@ use crate::qemu::compare::{Side, lockstep};
 use crate::qemu::disassembly;
 use crate::qemu::registers::parse_registers;
 use crate::qemu::stepper::Reached;
+use crate::qemu::timeline::is_trap;
 use anyhow::{Context, Result, ensure};
 use heddle_proto::verdict::Finding;
-use heddle_proto::{Body, QemuEvent};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most instructions up to the blamed one that a program has. A bug of the optimizer needs several.
@@ -80,10 +80,8 @@ impl History {
         let blamed = steps.iter().rposition(|step| step.icount == icount && step.bytes == bytes);
         let blamed = blamed.context("the trace lacks the instruction")?;
         texts.insert(steps[blamed].pc, finding.instruction.clone());
-        let traps = span.events.iter().filter(|event| {
-            (first..=end).contains(&event.icount)
-                && matches!(event.body, Body::Qemu(QemuEvent::Interrupt | QemuEvent::Exception))
-        });
+        let traps =
+            span.events.iter().filter(|event| (first..=end).contains(&event.icount) && is_trap(event));
         Ok(History {
             steps,
             blamed,

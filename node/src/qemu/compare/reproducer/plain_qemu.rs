@@ -4,10 +4,10 @@ use crate::error::Inconclusive;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::sandbox::{self, SandboxPolicy};
 use crate::qemu::process::stopwatch::Stopwatch;
-use crate::qemu::process::{OVERHEAD_BYTES, dying_with_parent, exit_code};
+use crate::qemu::process::{dying_with_parent, exit_code, limit_resources};
 use anyhow::{Context, Result, ensure};
 use heddle_link::temporary::Temporary;
-use rustix::process::{Pid, Resource, Rlimit, Signal};
+use rustix::process::{Pid, Signal};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
@@ -20,7 +20,7 @@ const POLL: Duration = Duration::from_millis(2);
 const OUTPUT_BYTES_MAX: usize = 128 << 10;
 const IMAGE: &str = "reproducer.bin";
 
-/// Returns the lines that the program prints. If QEMU fails or hangs, a last line says so.
+/// Returns the lines that the program prints. If QEMU fails or hangs, Heddle adds a line that describes the failure.
 pub(super) fn run(
     build: &QemuBuild,
     arguments: &[String],
@@ -43,13 +43,7 @@ pub(super) fn run(
     };
     let (mut child, _starter) = sandbox::start(command, policy)?;
     let pid = Pid::from_child(&child);
-    for (resource, limit) in [(Resource::Core, 0), (Resource::As, OVERHEAD_BYTES)] {
-        let _lower = rustix::process::prlimit(
-            Some(pid),
-            resource,
-            Rlimit { current: Some(limit), maximum: Some(limit) },
-        );
-    }
+    limit_resources(pid, 0, None);
     let status = wait(&mut child, is_cancelled);
     let _exited = rustix::process::kill_process_group(pid, Signal::KILL);
     child.wait()?;

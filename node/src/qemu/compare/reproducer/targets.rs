@@ -3,6 +3,7 @@
 use super::excerpt::{Excerpt, State};
 use super::item::Role::{Operand, Outcome, Setting, Status};
 use super::item::{Item, Role};
+use crate::observe::hits::number;
 use crate::observe::instructions::InstructionSet;
 use crate::qemu::registers::numbers;
 use anyhow::{Context, Result, ensure};
@@ -109,7 +110,7 @@ impl<'a> Items<'a> {
     }
 
     fn traced_number(&self, name: &str) -> Option<u64> {
-        Some(self.traced(name)?.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+        Some(number(self.traced(name)?, false))
     }
 
     fn dumped(&self, name: &str) -> Option<&'a str> {
