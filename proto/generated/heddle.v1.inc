@@ -186,7 +186,8 @@ pub struct ListRequest {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// If not zero, list only this number of the newest recordings.
+    /// If not zero, list only this number of the newest recordings. With `name`, those that match by id or are
+    /// unreadable are listed in any case.
     #[prost(uint32, tag = "5")]
     pub newest: u32,
 }
@@ -196,6 +197,74 @@ pub struct ListReply {
     pub recordings: ::prost::alloc::vec::Vec<RecordingRow>,
     #[prost(bool, tag = "2")]
     pub more: bool,
+}
+/// A place in the order of recordings by age.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Age {
+    #[prost(uint64, tag = "1")]
+    pub unix_ms: u64,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub recording: ::prost::bytes::Bytes,
+}
+/// Each field that is set narrows the search. A recording whose manifest cannot be read counts as the oldest, and matches
+/// any name, outcome and labels.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SearchRequest {
+    /// The recording's name, or the value of its label "name".
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// "recording", "sealed" or "cut" (truncated).
+    #[prost(string, tag = "2")]
+    pub state: ::prost::alloc::string::String,
+    #[prost(map = "string, string", tag = "3")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The value of the label "outcome" or, without that label, the outcome of the run.
+    #[prost(string, tag = "4")]
+    pub outcome: ::prost::alloc::string::String,
+    /// Leave out the recordings that are known to be evicted, with a current entry in the archive.
+    #[prost(bool, tag = "5")]
+    pub unsettled: bool,
+    /// Like `unsettled`, but also leave out those that are known not to be archived.
+    #[prost(bool, tag = "6")]
+    pub staged: bool,
+    /// List only evicted recordings whose guests have a large file with this hash, in hexadecimal.
+    #[prost(string, tag = "7")]
+    pub evicted_with_file: ::prost::alloc::string::String,
+    /// List only recordings that are older than this.
+    #[prost(message, optional, tag = "8")]
+    pub before: ::core::option::Option<Age>,
+    /// The maximum number of recordings in the reply.
+    #[prost(uint32, tag = "9")]
+    pub limit: u32,
+    /// List only recordings with the label "age", which a selector tests in place of their age.
+    #[prost(bool, tag = "10")]
+    pub has_age_label: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SearchReply {
+    /// The page, which may be empty even if more follow.
+    #[prost(message, repeated, tag = "1")]
+    pub recordings: ::prost::alloc::vec::Vec<RecordingRow>,
+    /// The value of `before` for the next page. It is absent after the last page.
+    #[prost(message, optional, tag = "2")]
+    pub next: ::core::option::Option<Age>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetManyRequest {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub recordings: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetManyReply {
+    /// Those of the handled recordings that exist and that the caller may see.
+    #[prost(message, repeated, tag = "1")]
+    pub recordings: ::prost::alloc::vec::Vec<RecordingRow>,
+    /// The number of requested recordings that this reply covers. The caller must request the others again.
+    #[prost(uint32, tag = "2")]
+    pub handled: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetRequest {
@@ -351,6 +420,18 @@ pub struct ListPacksReply {
     #[prost(bool, tag = "2")]
     pub has_blocks: bool,
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LocateReply {
+    /// The recording's packs that have rows in the catalog.
+    #[prost(message, repeated, tag = "1")]
+    pub packs: ::prost::alloc::vec::Vec<PackPlace>,
+    /// Whether the recording is detached, which means that only its entry in the archive locates its log and its other packs.
+    #[prost(bool, tag = "2")]
+    pub detached: bool,
+    /// The objects that this entry refers to.
+    #[prost(uint64, repeated, tag = "3")]
+    pub objects: ::prost::alloc::vec::Vec<u64>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadPacksRequest {
     #[prost(bytes = "bytes", tag = "1")]
@@ -500,6 +581,20 @@ pub struct MetaScanReply {
     pub rows: ::prost::alloc::vec::Vec<MetaRow>,
     #[prost(bool, tag = "2")]
     pub more: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaGetRequest {
+    #[prost(string, repeated, tag = "1")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MetaGetReply {
+    /// Those of the handled rows that exist.
+    #[prost(message, repeated, tag = "1")]
+    pub rows: ::prost::alloc::vec::Vec<MetaRow>,
+    /// The number of requested keys that this reply covers. The caller must request the others again.
+    #[prost(uint32, tag = "2")]
+    pub handled: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReplicasRequest {}
@@ -894,6 +989,49 @@ pub mod log_store_client {
             req.extensions_mut().insert(GrpcMethod::new("heddle.v1.LogStore", "List"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists recordings newest first, one page per call. The cost depends on the page, not on the size of the store.
+        pub async fn search(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SearchRequest>,
+        ) -> std::result::Result<tonic::Response<super::SearchReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/heddle.v1.LogStore/Search",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("heddle.v1.LogStore", "Search"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns several recordings.
+        pub async fn get_many(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetManyRequest>,
+        ) -> std::result::Result<tonic::Response<super::GetManyReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/heddle.v1.LogStore/GetMany",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("heddle.v1.LogStore", "GetMany"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns one recording.
         pub async fn get(
             &mut self,
@@ -1071,6 +1209,27 @@ pub mod log_store_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("heddle.v1.LogStore", "ListPacks"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the catalog's own rows for a recording's data. Unlike ListPacks, it never reads the archive.
+        pub async fn locate(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetRequest>,
+        ) -> std::result::Result<tonic::Response<super::LocateReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/heddle.v1.LogStore/Locate",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("heddle.v1.LogStore", "Locate"));
             self.inner.unary(req, path, codec).await
         }
         /// Streams whole packs of a recording.
@@ -1261,6 +1420,28 @@ pub mod log_store_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("heddle.v1.LogStore", "MetaScan"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns several rows of the coordinator's state.
+        pub async fn meta_get(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MetaGetRequest>,
+        ) -> std::result::Result<tonic::Response<super::MetaGetReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/heddle.v1.LogStore/MetaGet",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("heddle.v1.LogStore", "MetaGet"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the status of this replica and the list of its peers.
@@ -1458,6 +1639,22 @@ pub mod log_store_server {
             &self,
             request: tonic::Request<super::ListRequest>,
         ) -> std::result::Result<tonic::Response<super::ListReply>, tonic::Status>;
+        /// Lists recordings newest first, one page per call. The cost depends on the page, not on the size of the store.
+        async fn search(
+            &self,
+            request: tonic::Request<super::SearchRequest>,
+        ) -> std::result::Result<tonic::Response<super::SearchReply>, tonic::Status> {
+            let _ = request;
+            Err(tonic::Status::unimplemented("this server does not implement Search"))
+        }
+        /// Returns several recordings.
+        async fn get_many(
+            &self,
+            request: tonic::Request<super::GetManyRequest>,
+        ) -> std::result::Result<tonic::Response<super::GetManyReply>, tonic::Status> {
+            let _ = request;
+            Err(tonic::Status::unimplemented("this server does not implement GetMany"))
+        }
         /// Returns one recording.
         async fn get(
             &self,
@@ -1513,6 +1710,14 @@ pub mod log_store_server {
             &self,
             request: tonic::Request<super::ListPacksRequest>,
         ) -> std::result::Result<tonic::Response<super::ListPacksReply>, tonic::Status>;
+        /// Returns the catalog's own rows for a recording's data. Unlike ListPacks, it never reads the archive.
+        async fn locate(
+            &self,
+            request: tonic::Request<super::GetRequest>,
+        ) -> std::result::Result<tonic::Response<super::LocateReply>, tonic::Status> {
+            let _ = request;
+            Err(tonic::Status::unimplemented("this server does not implement Locate"))
+        }
         /// Server streaming response type for the ReadPacks method.
         type ReadPacksStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::ReadPacksReply, tonic::Status>,
@@ -1574,6 +1779,14 @@ pub mod log_store_server {
             &self,
             request: tonic::Request<super::MetaScanRequest>,
         ) -> std::result::Result<tonic::Response<super::MetaScanReply>, tonic::Status>;
+        /// Returns several rows of the coordinator's state.
+        async fn meta_get(
+            &self,
+            request: tonic::Request<super::MetaGetRequest>,
+        ) -> std::result::Result<tonic::Response<super::MetaGetReply>, tonic::Status> {
+            let _ = request;
+            Err(tonic::Status::unimplemented("this server does not implement MetaGet"))
+        }
         /// Returns the status of this replica and the list of its peers.
         async fn replicas(
             &self,
@@ -2041,6 +2254,92 @@ pub mod log_store_server {
                     };
                     Box::pin(fut)
                 }
+                "/heddle.v1.LogStore/Search" => {
+                    #[allow(non_camel_case_types)]
+                    struct SearchSvc<T: LogStore>(pub Arc<T>);
+                    impl<T: LogStore> tonic::server::UnaryService<super::SearchRequest>
+                    for SearchSvc<T> {
+                        type Response = super::SearchReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SearchRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as LogStore>::search(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SearchSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/heddle.v1.LogStore/GetMany" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetManySvc<T: LogStore>(pub Arc<T>);
+                    impl<T: LogStore> tonic::server::UnaryService<super::GetManyRequest>
+                    for GetManySvc<T> {
+                        type Response = super::GetManyReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetManyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as LogStore>::get_many(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetManySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/heddle.v1.LogStore/Get" => {
                     #[allow(non_camel_case_types)]
                     struct GetSvc<T: LogStore>(pub Arc<T>);
@@ -2380,6 +2679,49 @@ pub mod log_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListPacksSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/heddle.v1.LogStore/Locate" => {
+                    #[allow(non_camel_case_types)]
+                    struct LocateSvc<T: LogStore>(pub Arc<T>);
+                    impl<T: LogStore> tonic::server::UnaryService<super::GetRequest>
+                    for LocateSvc<T> {
+                        type Response = super::LocateReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as LogStore>::locate(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = LocateSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -2737,6 +3079,49 @@ pub mod log_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = MetaScanSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/heddle.v1.LogStore/MetaGet" => {
+                    #[allow(non_camel_case_types)]
+                    struct MetaGetSvc<T: LogStore>(pub Arc<T>);
+                    impl<T: LogStore> tonic::server::UnaryService<super::MetaGetRequest>
+                    for MetaGetSvc<T> {
+                        type Response = super::MetaGetReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::MetaGetRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as LogStore>::meta_get(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = MetaGetSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

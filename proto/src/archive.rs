@@ -1,8 +1,11 @@
 //! The archive tasks that nodes run, and the records that the store keeps for the archive.
 
 use crate::wire::RecordingState;
-use crate::{RecordingId, v1};
+use crate::{Hash, RecordingId, v1};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 /// A pseudo emulator version that routes archive tasks to suitable nodes. Each archive task requires this
 /// version, and each node that can access archives lists it among its emulator versions.
@@ -162,4 +165,37 @@ impl Extent {
 pub fn was_resumed(before: &v1::RecordingRow, now: &v1::RecordingRow) -> bool {
     before.state == RecordingState::Cut
         && (now.state != before.state || now.committed_events != before.committed_events)
+}
+
+/// Hashes everything that can change after a recording has ended: its labels, snapshots and chunk boundaries.
+pub fn revision_of(row: &v1::RecordingRow) -> Hash {
+    let mut all = vec![];
+    let mut add = |part: &[u8]| {
+        all.extend_from_slice(&(part.len() as u64).to_le_bytes());
+        all.extend_from_slice(part);
+    };
+    add(&row.manifest);
+    add(row.state.as_bytes());
+    add(&row.last_chunk);
+    for snapshot in &row.snapshots {
+        add(&snapshot.icount.to_le_bytes());
+        add(&snapshot.root);
+        add(&snapshot.digest);
+    }
+    Hash::of(&all)
+}
+
+/// Returns the hashes of the files of 64 KiB or more in the JSON of a manifest's emulator, largest first. The store
+/// indexes them, so the result must never change.
+pub fn large_files(emulator: &Value) -> Vec<&str> {
+    let mut files = BTreeSet::new();
+    let mut values = vec![emulator];
+    while let Some(value) = values.pop() {
+        if let (Some(hash), Some(bytes @ 0x10000..)) = (value["hash"].as_str(), value["bytes"].as_u64()) {
+            files.insert((Reverse(bytes), hash));
+        }
+        values.extend(value.as_array().into_iter().flatten());
+        values.extend(value.as_object().into_iter().flat_map(|fields| fields.values()));
+    }
+    files.into_iter().map(|(_, hash)| hash).collect()
 }

@@ -39,6 +39,16 @@ pub enum Error {
         /// A description of the damage.
         what: String,
     },
+    /// A table of cold rows is corrupt. A running replica repairs it from a peer, unless an entry needs it first.
+    #[error(
+        "the catalog's table at byte {offset} of segment {segment:016x} is corrupt. If it is not repaired from another replica, replace this replica; if there is no other, restore a backup"
+    )]
+    DamagedTable {
+        /// The segment that holds the table.
+        segment: u64,
+        /// The table's offset in the segment.
+        offset: u32,
+    },
     /// A file has an unsupported format version.
     #[error("{path} has format version {found}; this release reads version {known}")]
     Version {
@@ -99,6 +109,9 @@ pub enum Error {
         /// A description of the damage.
         what: String,
     },
+    /// A cold row was replaced between reading it and reading its data.
+    #[error("a row changed while it was read; retry the request")]
+    Outdated,
     /// The replica has stopped.
     #[error("the replica has stopped")]
     Stopped,

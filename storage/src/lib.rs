@@ -24,5 +24,5 @@ pub mod server;
 pub mod service;
 pub mod state;
 
-pub use repair::reader::{Archive, Probing, ReadError, Reading};
+pub use repair::reader::{Archive, Layout, Probing, ReadError, Reading};
 pub use server::{Replica, ReplicaConfig, StopReason, Survivor};

@@ -57,6 +57,7 @@ pub const FORMATS: &[Format] = &[
     Format { name: "commands", check: store::check_commands, seeds: store::commands_seeds, cost: 1 },
     Format { name: "row", check: store::check_row, seeds: store::row_seeds, cost: 1 },
     Format { name: "rows", check: store::check_rows, seeds: store::rows_seeds, cost: 1 },
+    Format { name: "table", check: store::check_table, seeds: store::table_seeds, cost: 1 },
     Format { name: "raft", check: store::check_raft, seeds: store::raft_seeds, cost: 1 },
     Format { name: "elf", check: machine::check_elf, seeds: machine::elf_seeds, cost: 4 },
     Format {

@@ -2,13 +2,15 @@
 //! number, and this module finds them in the bucket.
 
 use anyhow::{Context, Result};
-use heddle_archive::history::History;
+use heddle_archive::format::object_number;
+use heddle_archive::history::{History, read_entry_or_newer};
 use heddle_archive::names::Name;
 use heddle_archive::objects::{Objects, is_corruption};
 use heddle_archive::owner::Ownership;
 use heddle_archive::probe::read_first_byte;
 use heddle_proto::{RecordingId, v1};
-use heddle_storage::{Archive, Probing, ReadError, Reading};
+use heddle_storage::journal::Location;
+use heddle_storage::{Archive, Layout, Probing, ReadError, Reading};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 
@@ -44,6 +46,33 @@ impl ArchiveReader {
         let opened = Arc::new(OpenArchive { objects: Objects::new(archive.bucket.clone()), archive });
         *cache = Some((settings.to_vec(), opened.clone()));
         Ok(opened)
+    }
+
+    async fn read_layout(
+        &self,
+        settings: &[u8],
+        id: RecordingId,
+        generation: u64,
+        unix_ms: u64,
+    ) -> Result<Layout> {
+        let entry = read_entry_or_newer(&self.opened(settings)?.archive, id, generation, unix_ms).await?;
+        let at = |object: &str, from: u32, bytes: u32| {
+            anyhow::Ok(Location::in_archive(
+                object_number(object).context("invalid object name")?,
+                from,
+                bytes,
+                0,
+            ))
+        };
+        let log = entry.log.iter().map(|part| Ok((at(&part.object, part.from, part.bytes)?, part.chunks)));
+        let packs = entry.packs.iter().map(|part| Ok((part.pack, at(&part.object, part.from, part.bytes)?)));
+        Ok(Layout {
+            is_requested: entry.archived_unix_ms == unix_ms,
+            events: entry.events,
+            last_chunk: entry.last_chunk,
+            log: log.collect::<Result<_>>()?,
+            packs: packs.collect::<Result<_>>()?,
+        })
     }
 
     /// Checks that the requested objects are readable, looks up the requested recording, and reports the
@@ -89,6 +118,19 @@ impl Archive for ArchiveReader {
                     ReadError::Unavailable(message)
                 }
             })
+        })
+    }
+
+    fn layout<'a>(
+        &'a self,
+        settings: &'a [u8],
+        id: RecordingId,
+        generation: u64,
+        unix_ms: u64,
+    ) -> Reading<'a, Layout> {
+        Box::pin(async move {
+            let layout = self.read_layout(settings, id, generation, unix_ms).await;
+            layout.map_err(|error| ReadError::Unavailable(format!("{error:#}")))
         })
     }
 

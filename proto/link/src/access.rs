@@ -162,6 +162,7 @@ pub fn needed(path: &str) -> &'static [Role] {
         _ if path.starts_with(API) => &[Role::Reader],
         _ if path == "/metrics" || path.starts_with("/grpc.reflection.") => &[Role::Reader],
         ("LogStore", "Get" | "List" | "Read" | "GetBlocks" | "Replicas" | "ProbeArchive") => &[Role::Reader],
+        ("LogStore", "Search" | "GetMany") => &[Role::Reader],
         ("Coordinator", "Jobs" | "Watch" | "Nodes" | "Info" | "Batches" | "Results" | "Notes") => {
             &[Role::Reader]
         }
@@ -181,7 +182,7 @@ pub fn needed(path: &str) -> &'static [Role] {
         ("Coordinator", "SubmitBatch" | "Console") => &[Role::Replayer, Role::Recorder],
         // A recorder may delete only its own recordings, which the handler checks.
         ("LogStore", "Delete") => &[Role::Operator, Role::Recorder],
-        ("LogStore", "ListPacks" | "ReadPacks" | "SetArchived" | "Shelve" | "ArchiveObjects") => {
+        ("LogStore", "ListPacks" | "Locate" | "ReadPacks" | "SetArchived" | "Shelve" | "ArchiveObjects") => {
             &[Role::Operator]
         }
         // A reader may search consoles. The handler requires the role `replayer` for every other question.
@@ -191,7 +192,7 @@ pub fn needed(path: &str) -> &'static [Role] {
         ("LogStore", "Scrub") => &[Role::Operator],
         // Operators need this method for backups, which read the coordinator's rows of finished jobs and
         // batches.
-        ("LogStore", "MetaScan") => &[Role::Operator],
+        ("LogStore", "MetaScan" | "MetaGet") => &[Role::Operator],
         ("LogStore", "SetMember") => &[Role::Admin],
         // Internal methods and unknown methods are reserved for the cluster's components.
         _ => &[Role::Part],
@@ -199,13 +200,15 @@ pub fn needed(path: &str) -> &'static [Role] {
 }
 
 /// The methods that read or change data of all recordings, and so are denied to label-scoped callers.
-const CLUSTER_WIDE_METHODS: [&str; 13] = [
+const CLUSTER_WIDE_METHODS: [&str; 15] = [
     "/ListPolicies",
     "/SetPolicy",
     "/PlanPolicy",
     "/ChangePolicy",
     "/Scrub",
     "/MetaScan",
+    "/MetaGet",
+    "/Locate",
     "/SetMember",
     "/Console",
     "/ListPacks",

@@ -58,7 +58,7 @@ pub(crate) fn should_log(peer: &Peer, path: &str, is_admitted: bool) -> bool {
         [Role::Part] => is_admitted,
         // Do not log an admitted `MetaScan` call from a caller without a role. That caller may be the
         // coordinator, which polls this method and whose certificate may have no role.
-        _ if path.ends_with("LogStore/MetaScan") => {
+        _ if path.ends_with("LogStore/MetaScan") || path.ends_with("LogStore/MetaGet") => {
             is_admitted && !matches!(peer, Peer::Known { roles, .. } if !roles.is_empty())
         }
         _ => path == "/metrics",

@@ -11,6 +11,7 @@ mod leaders;
 mod liveness;
 mod packs;
 mod retries;
+pub mod search;
 mod trash;
 mod writes;
 
@@ -422,18 +423,7 @@ impl StoreClient {
         filter: v1::ListRequest,
         scope: TrashScope,
     ) -> Result<Vec<v1::RecordingRow>, StoreError> {
-        paged(|last: Option<&v1::RecordingRow>| {
-            let after = last.map(|row| row.recording.clone()).unwrap_or_default();
-            let filter = filter.clone();
-            let list = move |mut client: Client| {
-                let mut request =
-                    tonic::Request::new(v1::ListRequest { after: after.clone(), ..filter.clone() });
-                scope.attach(request.metadata_mut());
-                async move { client.list(request).await }
-            };
-            async move { self.call(Route::Shard(0), list).await.map(|reply| (reply.recordings, reply.more)) }
-        })
-        .await
+        self.pages_by_id(filter, scope).collect().await
     }
 
     /// Returns the row of one recording.
@@ -481,11 +471,12 @@ impl StoreClient {
     /// Returns all rows of the coordinator's state whose keys start with `prefix`.
     #[boxed]
     pub async fn meta_scan(&self, prefix: &str) -> Result<Vec<v1::MetaRow>, StoreError> {
-        paged(|last: Option<&v1::MetaRow>| {
-            let after = last.map(|row| row.key.clone()).unwrap_or_default();
-            async move { self.meta_page(prefix, &after).await }
-        })
-        .await
+        let mut pages = self.meta_pages(prefix);
+        let mut all = vec![];
+        while let Some(rows) = pages.next_page().await? {
+            all.extend(rows);
+        }
+        Ok(all)
     }
 
     /// Returns one page of the coordinator's rows with keys after `after`, and whether more pages follow.
@@ -503,20 +494,4 @@ fn client_on(channel: Channel) -> Client {
     LogStoreClient::new(channel)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
-}
-
-/// Collects all rows of a paginated listing. `fetch` receives the last row so far, and returns the next page
-/// and whether more pages follow.
-async fn paged<Row, Page>(fetch: impl Fn(Option<&Row>) -> Page) -> Result<Vec<Row>, StoreError>
-where
-    Page: Future<Output = Result<(Vec<Row>, bool), StoreError>>,
-{
-    let mut all = vec![];
-    loop {
-        let (rows, more) = fetch(all.last()).await?;
-        all.extend(rows);
-        if !more || all.is_empty() {
-            return Ok(all);
-        }
-    }
 }

@@ -11,4 +11,5 @@ pub mod wire;
 pub use client::appends::{AppendRequests, append_request};
 pub use client::claim::Claim;
 pub use client::cluster::Replaced;
+pub use client::search::{MetaPages, Pages};
 pub use client::{FULL_PATIENCE, Route, StoreClient, StoreError};

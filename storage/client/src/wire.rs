@@ -22,6 +22,9 @@ pub const CLOCK_KEY: &str = "heddle-clock";
 /// The metadata key with which an `Open` request asks to reopen a truncated recording for its writer. Its reply
 /// and that of `Seal` have the key too, unless the replica runs a release before 0.8.0.
 pub const RESUME_KEY: &str = "heddle-resume";
+/// The metadata key with which a `SetArchived` request shows that its client supports detached recordings. Their packs
+/// may have no rows, so the client does not expect `ListPacks` to show the new locations.
+pub const DETACHED_KEY: &str = "heddle-detached";
 /// The prefix of a replica's error message if evicted data cannot be read from the archive.
 pub const ARCHIVE_PREFIX: &str = "ARCHIVE: ";
 /// The maximum uncompressed size of a block.
@@ -30,6 +33,8 @@ pub const BLOCK_BYTES_MAX: usize = 1 << 20;
 pub const PIN_MAX: usize = 4096;
 /// The maximum number of hashes in a `FindBlocks` request.
 pub const FIND_MAX: usize = 32 << 10;
+/// The maximum number of items that one `Search`, `GetMany` or `MetaGet` request covers.
+pub const SEARCH_MAX: usize = 1024;
 /// The maximum size of the block or pack data in one Raft command.
 pub const BULK_BYTES_MAX: usize = 8 << 20;
 

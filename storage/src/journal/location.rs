@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 /// This bit is set in a segment number to indicate that it identifies an archive object instead.
 const ARCHIVE: u64 = 1 << 63;
+/// The segment number of data that is stored with its row, in a table of cold rows.
+const TABLE: u64 = 1 << 62;
 
 /// Returns the archive object that `segment` refers to, or `None` if it is a journal segment.
 pub fn object_of(segment: u64) -> Option<u64> {
@@ -35,6 +37,21 @@ impl Location {
     /// Returns the archive object that holds the bytes, or `None` if they are in the journal.
     pub fn object(&self) -> Option<u64> {
         object_of(self.segment)
+    }
+
+    /// Returns the location that the same bytes have once they are stored with their row in a table.
+    pub fn in_table(self) -> Location {
+        Location { segment: TABLE, offset: 0, ..self }
+    }
+
+    /// Returns whether the bytes are stored with their row in a table.
+    pub fn is_in_table(&self) -> bool {
+        self.segment == TABLE
+    }
+
+    /// Returns whether the segment and offset refer to the journal.
+    pub fn is_in_journal(&self) -> bool {
+        self.segment < TABLE
     }
 
     /// Returns the location of the subrange that starts at offset `from` and contains the bytes `part`.

@@ -348,6 +348,7 @@ impl Core {
         for id in 0..self.groups.len() as u32 {
             self.with_group(id, |group, random_timeout| group.tick(now, random_timeout));
             let group = &mut self.groups[id as usize];
+            group.retry_stalled(&self.catalog)?;
             if group.is_leader() && group.node.store().take_snapshot_request() {
                 self.snapshots.request(id);
             }

@@ -87,7 +87,7 @@ pub fn open(
     }
     // A checkpoint is complete only if every group's part of it is complete.
     let number = numbers.iter().rev().find(|(_, count)| **count == groups).map_or(0, |(number, _)| *number);
-    let catalog = Catalog::new(rows);
+    let catalog = Catalog::with_journal(rows, segments.clone());
     if !is_catalog_usable(&catalog, &found, number)? {
         rebuild(&catalog, &found, &segments, number)?;
     }

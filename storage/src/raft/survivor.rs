@@ -41,9 +41,13 @@ pub fn make_sole_member(
         catalog.begin().put(&Key::group(group.id), &row);
         groups.push((group.id, row));
         // Shard 0 may have stopped before it placed a recording, or after it had forgotten it.
-        for (id, _) in catalog.recordings(group.id)? {
-            catalog.begin().put(&Key::placement(id), &group.id);
-        }
+        catalog.visit(Key::span_of(group.id, b'r', &[]), |key, _| {
+            let placement = Key::placement(Key::id_of(key));
+            if catalog.get(&placement)? != Some(group.id) {
+                catalog.begin().put(&placement, &group.id);
+            }
+            Ok(())
+        })?;
     }
 
     let members = catalog.members()?;
@@ -57,7 +61,7 @@ pub fn make_sole_member(
     let epoch = catalog.get::<u64>(&Key::epoch())?.unwrap_or(0);
     catalog.begin().put(&Key::epoch(), &(epoch + EPOCH_STEP));
     for (key, _) in catalog.meta(IDENTITY_KEY, "")? {
-        catalog.begin().remove(Key::meta(&key).0);
+        catalog.begin().remove(Key::meta(&key).0)?;
     }
     for (key, value) in notes(catalog)? {
         let places = journal.append(&[bulk_frame(0, value.into())])?;

@@ -8,12 +8,12 @@ use crate::raft::admission::Introduction;
 use crate::raft::handle::{Handle, WriterHandle};
 use crate::state::catalog::Catalog;
 use crate::state::maintenance::Sink;
-use crate::state::schema::{Key, journal_locations, locations};
+use crate::state::schema::{ArchivedRow, Key, journal_locations, locations};
 use bytes::Bytes;
 use heddle_link::channel::{MESSAGE_BYTES_MAX, connect};
-use heddle_proto::v1;
 use heddle_proto::v1::raft_transport_client::RaftTransportClient;
-use std::collections::BTreeMap;
+use heddle_proto::{Hash, RecordingId, v1};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -29,6 +29,15 @@ pub trait Archive: Send + Sync + std::fmt::Debug {
     /// under [`SETTINGS`].
     fn read<'a>(&'a self, settings: &'a [u8], object: u64, from: u32, bytes: u32) -> Reading<'a>;
 
+    /// Reads a recording's entry of this generation and time. If the archive lacks it, reads a newer one.
+    fn layout<'a>(
+        &'a self,
+        settings: &'a [u8],
+        id: RecordingId,
+        generation: u64,
+        unix_ms: u64,
+    ) -> Reading<'a, Layout>;
+
     /// Drops all cached data of an object, because a read from it failed its checksum.
     fn forget(&self, object: u64);
 
@@ -39,8 +48,30 @@ pub trait Archive: Send + Sync + std::fmt::Debug {
 /// The pending result of [`Archive::probe`].
 pub type Probing<'a> = Pin<Box<dyn Future<Output = v1::ProbeArchiveReply> + Send + 'a>>;
 
-/// The pending result of [`Archive::read`].
-pub type Reading<'a> = Pin<Box<dyn Future<Output = Result<Bytes, ReadError>> + Send + 'a>>;
+/// The pending result of [`Archive::read`] or [`Archive::layout`].
+pub type Reading<'a, T = Bytes> = Pin<Box<dyn Future<Output = Result<T, ReadError>> + Send + 'a>>;
+
+/// The locations of a recording's data, according to an entry in the archive. They have no checksums.
+#[derive(Debug)]
+pub struct Layout {
+    /// Whether this is the requested entry. A cluster that was restored from an older copy may find only a newer one.
+    pub is_requested: bool,
+    /// The number of events in the log.
+    pub events: u64,
+    /// The id of the log's last chunk.
+    pub last_chunk: Hash,
+    /// The parts of the log, each with its number of chunks.
+    pub log: Vec<(Location, u32)>,
+    /// The packs by their hashes.
+    pub packs: HashMap<Hash, Location>,
+}
+
+impl Layout {
+    /// Returns the objects that hold the data.
+    pub fn objects(&self) -> BTreeSet<u64> {
+        self.packs.values().chain(self.log.iter().map(|(at, _)| at)).filter_map(Location::object).collect()
+    }
+}
 
 /// The reason why [`Archive::read`] failed, with a message for the user.
 #[derive(Debug)]
@@ -53,6 +84,15 @@ pub enum ReadError {
 
 /// The metadata key that holds the archive's location and settings.
 pub const SETTINGS: &str = "note/archive/settings";
+
+/// The result of asking the peers for a copy of corrupt data.
+enum Repair {
+    Done(Bytes),
+    /// No peer has an intact copy.
+    Lost,
+    /// A peer that did not answer may have one.
+    Unanswered,
+}
 
 /// Reads the data that catalog rows point at, and repairs it if it is corrupt.
 #[derive(Clone)]
@@ -79,32 +119,57 @@ impl Reader {
     /// Reads the data at `at`, which the row `key` points at. If the local copy is missing or corrupt,
     /// fetches it from a peer and stores it again.
     pub async fn read(&self, key: &[u8], at: Location) -> Result<Bytes, Error> {
-        if let Some(object) = at.object() {
-            return self.read_archived(object, at).await;
+        if at.object().is_some() {
+            return self.read_archived(at, |bytes| (crc32c::crc32c(&bytes) == at.crc).then_some(bytes)).await;
+        }
+        if at.is_in_table() {
+            return self.catalog.read(key, at);
         }
         let error = match self.segments.read(at) {
             Ok(bytes) => return Ok(bytes),
             Err(error @ (Error::Corrupt { .. } | Error::Io { .. })) => error,
             Err(error) => return Err(error),
         };
-        // Compaction may have moved the data since the row was read, so look for it by length and checksum.
+        // Compaction or a merge may have moved the data since the row was read, so look for it by length and checksum.
         let row = self.catalog.raw(key)?.unwrap_or_default();
         let same = |now: &Location| now.bytes == at.bytes && now.crc == at.crc && *now != at;
         if let Some(moved) = locations(key, &row)?.into_iter().find(same)
-            && let Ok(bytes) = self.segments.read(moved)
+            && let Ok(bytes) = self.catalog.read(key, moved)
         {
             return Ok(bytes);
         }
         tracing::error!(%error, "stored data is corrupt; fetching a copy from the other replicas");
-        self.repair_from_peer(key, at).await?.ok_or(error)
+        match self.repair_from_peer(key, at).await? {
+            Repair::Done(bytes) => Ok(bytes),
+            Repair::Lost | Repair::Unanswered => Err(error),
+        }
     }
 
-    async fn read_archived(&self, object: u64, at: Location) -> Result<Bytes, Error> {
+    /// Like [`Reader::read`], but returns `None` if every replica has confirmed that its copy is corrupt.
+    pub(crate) async fn read_unless_lost(&self, key: &[u8], at: Location) -> Result<Option<Bytes>, Error> {
+        match self.read(key, at).await {
+            Err(error @ (Error::Corrupt { .. } | Error::Io { .. })) if !error.is_out_of_files() => {
+                match self.repair_from_peer(key, at).await? {
+                    Repair::Done(bytes) => Ok(Some(bytes)),
+                    Repair::Lost => Ok(None),
+                    Repair::Unanswered => Err(error),
+                }
+            }
+            read => read.map(Some),
+        }
+    }
+
+    /// Reads a location in the archive. `check` returns `None` if the bytes are corrupt.
+    pub(crate) async fn read_archived<T>(
+        &self,
+        at: Location,
+        check: impl Fn(Bytes) -> Option<T>,
+    ) -> Result<T, Error> {
+        let object = at.object().expect("the location is in the archive");
         // Retry once, because the data may have been corrupted in transit or in the cache.
         for _ in 0..2 {
-            let bytes = self.read_object(object, at.offset, at.bytes).await?;
-            if crc32c::crc32c(&bytes) == at.crc {
-                return Ok(bytes);
+            if let Some(checked) = check(self.read_object(object, at.offset, at.bytes).await?) {
+                return Ok(checked);
             }
             self.archive.iter().for_each(|archive| archive.forget(object));
         }
@@ -121,9 +186,18 @@ impl Reader {
             .as_ref()
             .ok_or_else(|| Error::Archive("this replica has no access to an archive".into()))?;
         let settings = self.catalog.meta(SETTINGS, "")?.into_iter().next();
-        let (_, settings) =
+        let (key, settings) =
             settings.ok_or_else(|| Error::Archive("the cluster has no archive configured".into()))?;
-        Ok((&**archive, self.segments.read(settings)?))
+        Ok((&**archive, self.catalog.read(&Key::meta(&key).0, settings)?))
+    }
+
+    /// Reads the entry that `archived` describes.
+    pub(crate) async fn read_layout(&self, id: RecordingId, archived: &ArchivedRow) -> Result<Layout, Error> {
+        let (archive, settings) = self.archive()?;
+        archive.layout(&settings, id, archived.generation, archived.unix_ms).await.map_err(|error| {
+            let (ReadError::Corrupt(why) | ReadError::Unavailable(why)) = error;
+            Error::Archive(format!("cannot read the archive's entry of recording {}: {why}", id.short()))
+        })
     }
 
     async fn read_object(&self, object: u64, from: u32, bytes: u32) -> Result<Bytes, Error> {
@@ -166,10 +240,11 @@ impl Reader {
     }
 
     /// Fetches the data at `at` from the first peer that has it, and stores it again.
-    async fn repair_from_peer(&self, key: &[u8], at: Location) -> Result<Option<Bytes>, Error> {
+    async fn repair_from_peer(&self, key: &[u8], at: Location) -> Result<Repair, Error> {
         let me = *self.me.borrow();
+        let mut failure = Repair::Lost;
         for (id, address) in self.addresses.all() {
-            if id == me.replica {
+            if id == me.replica || self.addresses.is_non_member(id) {
                 continue;
             }
             let Ok(channel) = connect(&address) else { continue };
@@ -177,15 +252,21 @@ impl Reader {
             let mut request =
                 tonic::Request::new(v1::FetchRequest { cluster: self.cluster, key: key.to_vec().into() });
             me.attach(request.metadata_mut());
-            let Ok(Ok(reply)) = tokio::time::timeout(FETCH_TIMEOUT, client.fetch(request)).await else {
-                continue;
+            let reply = match tokio::time::timeout(FETCH_TIMEOUT, client.fetch(request)).await {
+                Ok(Ok(reply)) => reply,
+                Ok(Err(status)) if status.code() == tonic::Code::DataLoss => continue,
+                _ => {
+                    tracing::warn!(replica = id, "cannot get a copy of corrupt data from this replica");
+                    failure = Repair::Unanswered;
+                    continue;
+                }
             };
             let Some(bytes) = part_at(reply.into_inner().parts, at) else { continue };
             self.store_copy(key, at, bytes.clone()).await?;
             tracing::warn!(from = id, bytes = at.bytes, "repaired corrupt data with a copy from a peer");
-            return Ok(Some(bytes));
+            return Ok(Repair::Done(bytes));
         }
-        Ok(None)
+        Ok(failure)
     }
 }
 

@@ -34,7 +34,7 @@ async fn run(
     let mut reported = started;
     let mut next = Some(vec![]);
     while let Some(from) = next {
-        let (rows, resume_at) = reader.catalog.range(&from, &[0xff; 8], SCAN_ROWS)?;
+        let (rows, resume_at) = reader.catalog.stored_range(&from, &[0xff; 8], SCAN_ROWS)?;
         for (key, value) in rows {
             report.rows += 1;
             for at in journal_locations(&key, &value)? {

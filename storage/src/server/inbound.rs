@@ -96,7 +96,12 @@ impl RaftTransport for TransportService {
         if request.cluster != self.cluster {
             return Err(Status::invalid_argument("this replica belongs to another cluster"));
         }
-        let internal = |error: Error| Status::data_loss(error.to_string());
+        let internal = |error: Error| match error {
+            Error::Corrupt { .. } | Error::Io { .. } if !error.is_out_of_files() => {
+                Status::data_loss(error.to_string())
+            }
+            _ => Status::unavailable(error.to_string()),
+        };
         let parts = reader::parts(&self.catalog, &self.segments, &request.key).map_err(internal)?;
         let parts =
             parts.ok_or_else(|| Status::not_found("this replica does not have the requested catalog row"))?;

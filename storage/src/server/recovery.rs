@@ -4,14 +4,13 @@
 //! an option that stays in a unit file has no further effect, not even on a replica that is replaced later.
 
 use crate::error::Error;
-use crate::journal::Segments;
 use crate::raft::{CoreConfig, survivor};
 use crate::server::identity::{Identity, check_identity, read_identity, update_identity};
 use crate::server::layout::{self, IDENTITY};
 use crate::server::threads::{self, Opened};
 use crate::server::{ReplicaConfig, lock};
 use crate::state::catalog::Catalog;
-use crate::state::schema::{Key, RecordingState};
+use crate::state::schema::{Key, locations};
 use heddle_proto::recovery::{RECOVERY_NOTE, Recovery};
 use heddle_store::replica_id::number;
 use std::collections::{BTreeMap, BTreeSet};
@@ -122,10 +121,9 @@ impl Survivor {
         recovery.at_unix_ms = heddle_link::clock::unix_ms();
         let address = self.config.peers.get(&number(self.identity.replica)).map_or("", String::as_str);
         let (core, mut journal) = self.opened.into_parts();
-        let segments = journal.segments();
         survivor::make_sole_member(core, &mut journal, address, |catalog| {
             for shard in 1..=self.identity.shards {
-                recovery.newest_unix_ms.push(newest_recording_unix_ms(catalog, &segments, shard)?);
+                recovery.newest_unix_ms.push(newest_recording_unix_ms(catalog, shard)?);
             }
             let json = serde_json::to_vec(&recovery).expect("a recovery has only string keys");
             Ok(vec![
@@ -139,8 +137,13 @@ impl Survivor {
 }
 
 /// Returns the creation time of a shard's newest readable recording, or zero if it has none.
-fn newest_recording_unix_ms(catalog: &Catalog, segments: &Segments, shard: u32) -> Result<u64, Error> {
-    let rows = catalog.recordings(shard)?.into_iter().filter(|(_, row)| row.state != RecordingState::Deleted);
-    let manifests = rows.filter_map(|(_, row)| segments.read(row.manifest).ok());
-    Ok(manifests.map(|manifest| crate::service::created_unix_ms(&manifest)).max().unwrap_or(0))
+fn newest_recording_unix_ms(catalog: &Catalog, shard: u32) -> Result<u64, Error> {
+    let mut newest = 0;
+    catalog.visit(Key::span_of(shard, b'r', &[]), |key, value| {
+        for manifest in locations(key, value)?.into_iter().filter_map(|at| catalog.read(key, at).ok()) {
+            newest = newest.max(crate::service::created_unix_ms(&manifest));
+        }
+        Ok(())
+    })?;
+    Ok(newest)
 }

@@ -4,34 +4,38 @@
 use crate::journal::Location;
 use crate::repair::reader::{Reader, SETTINGS};
 use crate::service::authorization::Authorizer;
+use crate::service::detached::Detached;
+use crate::service::packs::Packs;
 use crate::service::placement::Placements;
 use crate::service::recordings::archived_row;
+use crate::service::restoration::Restoration;
 use crate::service::shards::{Shards, feature_unavailable};
 use crate::service::{ReplyStream, hash, internal, recording_id};
 use crate::state::catalog::Catalog;
 use crate::state::command::Command;
 use crate::state::levels::ARCHIVE;
-use crate::state::schema::{
-    ArchivedRow, BlockRow, Key, OWNED_BLOCKS, RecordingRow, RecordingState, chunks_of,
-};
-use bytes::{Bytes, BytesMut};
+use crate::state::schema::{ArchivedRow, BlockRow, Key, OWNED_BLOCKS, RecordingRow, RecordingState};
+use bytes::Bytes;
 use heddle_link::caller::Caller;
 use heddle_proto::{Hash, RecordingId, v1};
+use heddle_store::StoreClient;
 use heddle_store::placement::block_shard;
 use heddle_store::wire::{Attempt, PIN_MAX};
+use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// The approximate size, in bytes, of the chunks that one command restores.
-const CHUNKS_BYTES: usize = 2 << 20;
 /// The number of packs that are read ahead of the client.
 const READ_AHEAD: usize = 4;
 /// The maximum number of packs, or of event log extents, in one request.
 const PLACES_MAX: usize = 16 << 10;
 /// The maximum number of objects in one probe.
 const PROBED_MAX: usize = 16;
+/// How long an eviction waits for the recording to be detached. The background work finishes it otherwise.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Moves recordings between the replicas and the archive, as the archiver directs.
 pub(crate) struct Archiving {
@@ -39,11 +43,21 @@ pub(crate) struct Archiving {
     catalog: Catalog,
     reader: Reader,
     placements: Arc<Placements>,
+    detached: Arc<Detached>,
+    packs: Arc<Packs>,
+    peers: StoreClient,
 }
 
 impl Archiving {
-    pub(crate) fn new(shards: Arc<Shards>, reader: Reader, placements: Arc<Placements>) -> Archiving {
-        Archiving { shards, catalog: reader.catalog.clone(), reader, placements }
+    pub(crate) fn new(
+        shards: Arc<Shards>,
+        reader: Reader,
+        placements: Arc<Placements>,
+        detached: Arc<Detached>,
+        packs: Arc<Packs>,
+        peers: StoreClient,
+    ) -> Archiving {
+        Archiving { shards, catalog: reader.catalog.clone(), reader, placements, detached, packs, peers }
     }
 
     async fn require_archive(&self, shard: u32) -> Result<(), Status> {
@@ -61,25 +75,104 @@ impl Archiving {
         let id = recording_id(&request.recording)?;
         self.shards.read_index(shard).await?;
         self.require_archive(shard).await?;
-        let mut packs = vec![];
-        for pack in self.catalog.packs_of(shard, id).map_err(internal)? {
-            let row = self.catalog.get::<BlockRow>(&Key::block(shard, pack)).map_err(internal)?;
-            let row = row.ok_or_else(|| {
-                Status::unavailable("the recording's packs are changing; retry the request")
-            })?;
-            let key = Key::archived_pack(shard, pack);
-            let place = self.catalog.get::<Location>(&key).map_err(internal)?;
-            packs.push(v1::PackPlace {
-                pack: pack.to_vec().into(),
-                bytes: row.at.bytes,
-                object: place.and_then(|place| place.object()).unwrap_or(0),
-                from: place.map_or(0, |place| place.offset),
-                shelved: row.at.object().is_some(),
-            });
+        let mut packs = self.packs_with_rows(shard, id)?;
+        if let Some(home) = self.placements.find(id).await? {
+            self.shards.read_index(home).await?;
+        }
+        match self.detached.layout(id).await? {
+            Some(layout) => {
+                let listed: HashSet<Bytes> = packs.iter().map(|place| place.pack.clone()).collect();
+                let in_shard =
+                    layout.packs.iter().filter(|(pack, _)| block_shard(**pack, self.shards.count()) == shard);
+                let mut others = Vec::from_iter(in_shard.filter(|(pack, _)| !listed.contains(&pack.0[..])));
+                others.sort_by_key(|(_, at)| (at.segment, at.offset));
+                for (pack, at) in others {
+                    let row = self.catalog.get::<BlockRow>(&Key::block(shard, *pack)).map_err(internal)?;
+                    packs.push(pack_place(*pack, row.map_or(*at, |row| row.at), Some(*at)));
+                }
+            }
+            None => {
+                // The recording may have been attached since its rows were read.
+                self.shards.read_index(shard).await?;
+                let now = self.packs_with_rows(shard, id)?;
+                if now.len() > packs.len() {
+                    packs = now;
+                }
+            }
         }
         let (from, to) = Key::span_of(shard, OWNED_BLOCKS, &id.0);
         let (blocks, _) = self.catalog.range(&from, &to, 1).map_err(internal)?;
         Ok(v1::ListPacksReply { packs, has_blocks: !blocks.is_empty() })
+    }
+
+    pub(crate) async fn handle_locate(&self, id: RecordingId) -> Result<v1::LocateReply, Status> {
+        self.shards.read_index_all().await?;
+        let mut packs = vec![];
+        for shard in 1..=self.shards.count() {
+            packs.extend(self.packs_with_rows(shard, id)?);
+        }
+        let mut objects = None;
+        if let Some(home) = self.placements.find(id).await? {
+            self.shards.read_index(home).await?;
+            objects = self.catalog.detached_objects(home, id).map_err(internal)?;
+        }
+        Ok(v1::LocateReply { packs, detached: objects.is_some(), objects: objects.unwrap_or_default() })
+    }
+
+    pub(crate) async fn handle_archive_objects(
+        &self,
+        request: v1::ArchiveObjectsRequest,
+    ) -> Result<v1::ArchiveObjectsReply, Status> {
+        self.shards.read_index_all().await?;
+        let mut named = self.catalog.live_objects();
+        // A shard drops the rows of packs after the recording's shard has counted their objects, and the reverse holds
+        // for a restoration. Reading the rows on both sides of the counts therefore misses neither.
+        self.shards.read_index_all().await?;
+        let mut objects = request.objects;
+        objects.sort_unstable();
+        for shard in 1..=self.shards.count() {
+            for object in &objects {
+                if self.catalog.raw(&Key::object(shard, *object).0).map_err(internal)?.is_some() {
+                    named.insert(*object);
+                }
+                tokio::task::consume_budget().await;
+            }
+        }
+        self.shards.read_index_all().await?;
+        named.extend(self.catalog.live_objects());
+        objects.retain(|object| named.contains(object));
+        Ok(v1::ArchiveObjectsReply { named: objects })
+    }
+
+    /// Fails if a request moves a pack that has no row. A client of an earlier release would repeat its upload for ever,
+    /// because it waits for `ListPacks` to show the new location.
+    pub(crate) async fn check_packs_have_rows(&self, request: &v1::SetArchivedRequest) -> Result<(), Status> {
+        for place in &request.packs {
+            let key = Key::block(self.shards.validate(request.shard)?, hash(&place.pack)?);
+            if self.catalog.raw(&key.0).map_err(internal)?.is_none() {
+                self.shards.read_index(request.shard).await?;
+                self.catalog.raw(&key.0).map_err(internal)?.ok_or_else(|| {
+                    Status::invalid_argument(
+                        "the recording was deleted, or repairing it needs release 0.8.0 or later",
+                    )
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    fn packs_with_rows(&self, shard: u32, id: RecordingId) -> Result<Vec<v1::PackPlace>, Status> {
+        let mut packs = vec![];
+        for pack in self.catalog.packs_of(shard, id).map_err(internal)? {
+            // In this order, a pack whose rows are being dropped never seems to be unarchived.
+            let archived = self.catalog.get(&Key::archived_pack(shard, pack)).map_err(internal)?;
+            let row = self.catalog.get::<BlockRow>(&Key::block(shard, pack)).map_err(internal)?;
+            let row = row.ok_or_else(|| {
+                Status::unavailable("the recording's packs are changing; retry the request")
+            })?;
+            packs.push(pack_place(pack, row.at, archived));
+        }
+        Ok(packs)
     }
 
     pub(crate) fn handle_read_packs(
@@ -98,7 +191,7 @@ impl Archiving {
         let archiving = self.clone();
         tokio::spawn(async move {
             for name in names {
-                let reply = archiving.pack_of(id, name).await.map(|pack| v1::ReadPacksReply { pack });
+                let reply = archiving.packs.read_pack(id, name).await.map(|pack| v1::ReadPacksReply { pack });
                 let is_error = reply.is_err();
                 if replies.send(reply).await.is_err() || is_error {
                     return;
@@ -106,13 +199,6 @@ impl Archiving {
             }
         });
         Ok(ReceiverStream::new(stream))
-    }
-
-    async fn pack_of(&self, id: RecordingId, name: Hash) -> Result<Bytes, Status> {
-        let shard = block_shard(name, self.shards.count());
-        let owned = self.catalog.owned(shard, name, id).map_err(internal)?;
-        let row = owned.ok_or_else(|| Status::not_found(format!("the recording has no pack {name}")))?;
-        self.reader.read(&Key::block(shard, name).0, row.at).await.map_err(internal)
     }
 
     pub(crate) async fn handle_set_archived(
@@ -138,18 +224,22 @@ impl Archiving {
         let recording = recording_id(&request.recording)?;
         let shard = self.placements.shard_of(recording, false).await?;
         self.require_archive(shard).await?;
-        let command = Command::Archive {
-            recording,
-            archived: ArchivedRow {
-                generation: archived.generation,
-                revision: hash(&archived.revision)?,
-                unix_ms: archived.unix_ms,
-                bytes: archived.bytes,
-                is_evicted: false,
-            },
-            last_chunk: hash(&request.last_chunk)?,
-            log: request.log.iter().map(|part| (part.object, part.from, part.chunks)).collect(),
+        let archived = ArchivedRow {
+            generation: archived.generation,
+            revision: hash(&archived.revision)?,
+            unix_ms: archived.unix_ms,
+            bytes: archived.bytes,
+            is_evicted: false,
         };
+        if self.detached.archived(recording)?.is_some() {
+            return self
+                .detached
+                .switch_entry(attempt, shard, recording, archived)
+                .await
+                .map(|()| v1::SetArchivedReply {});
+        }
+        let log = request.log.iter().map(|part| (part.object, part.from, part.chunks)).collect();
+        let command = Command::Archive { recording, archived, last_chunk: hash(&request.last_chunk)?, log };
         self.shards.propose_attempt(attempt, shard, command, Bytes::new()).await?;
         Ok(v1::SetArchivedReply {})
     }
@@ -173,13 +263,14 @@ impl Archiving {
                 return Err(Status::failed_precondition("cannot evict a recording that is not archived"));
             }
             self.shards.propose_attempt(attempt, shard, Command::Evict { recording }, Bytes::new()).await?;
+            if shard == home {
+                let _later =
+                    tokio::time::timeout(DETACH_TIMEOUT, self.detached.detach(home, recording)).await;
+            }
             return Ok(v1::ShelveReply {});
         }
-        self.shards.propose_attempt(attempt, shard, Command::Restore { recording }, Bytes::new()).await?;
-        self.restore_packs(attempt, shard, recording).await?;
-        if shard == home {
-            self.restore_log(attempt, shard, recording).await?;
-        }
+        let Archiving { shards, reader, detached, packs, peers, .. } = self;
+        Restoration { shards, reader, detached, packs, peers, attempt, recording, shard, home }.run().await?;
         Ok(v1::ShelveReply {})
     }
 
@@ -212,59 +303,15 @@ impl Archiving {
             },
         })
     }
+}
 
-    async fn restore_packs(
-        &self,
-        attempt: Option<Attempt>,
-        shard: u32,
-        owner: RecordingId,
-    ) -> Result<(), Status> {
-        self.shards.read_index(shard).await?;
-        for pack in self.catalog.packs_of(shard, owner).map_err(internal)? {
-            let key = Key::block(shard, pack);
-            let row = self.catalog.get::<BlockRow>(&key).map_err(internal)?;
-            let Some(row) = row.filter(|row| row.at.object().is_some()) else { continue };
-            let bytes = self.reader.read(&key.0, row.at).await.map_err(internal)?;
-            // Send no hints (the rows that map block hashes to this pack), because they were kept while the
-            // pack was evicted.
-            self.shards
-                .propose_attempt(attempt, shard, Command::PutPack { owner, pack, hints: vec![] }, bytes)
-                .await?;
-        }
-        Ok(())
-    }
-
-    async fn restore_log(
-        &self,
-        attempt: Option<Attempt>,
-        shard: u32,
-        recording: RecordingId,
-    ) -> Result<(), Status> {
-        let mut pages = vec![];
-        let span = Key::span_of(shard, b'c', &recording.0);
-        let visit = |key: &[u8], page: &[u8]| {
-            pages.push((key.to_vec(), page.to_vec()));
-            Ok(())
-        };
-        self.catalog.visit(span, visit).map_err(internal)?;
-        for (key, page) in pages {
-            let mut bulk = BytesMut::new();
-            let mut first_event = 0;
-            let mut chunks = chunks_of(&page).filter(|chunk| chunk.at.object().is_some()).peekable();
-            while let Some(chunk) = chunks.next() {
-                if bulk.is_empty() {
-                    first_event = chunk.first_event;
-                }
-                bulk.extend_from_slice(&self.reader.read(&key, chunk.at).await.map_err(internal)?);
-                // Send the collected chunks if the next chunk does not directly follow them, or if they have
-                // reached the size limit.
-                let follows = chunks.peek().is_some_and(|next| next.first_event == chunk.end_event());
-                if !follows || bulk.len() >= CHUNKS_BYTES {
-                    let command = Command::PutChunks { recording, first_event };
-                    self.shards.propose_attempt(attempt, shard, command, bulk.split().freeze()).await?;
-                }
-            }
-        }
-        Ok(())
+/// Describes a pack that is read from `at`, and has a copy at `archived`.
+fn pack_place(pack: Hash, at: Location, archived: Option<Location>) -> v1::PackPlace {
+    v1::PackPlace {
+        pack: pack.to_vec().into(),
+        bytes: at.bytes,
+        object: archived.and_then(|archived| archived.object()).unwrap_or(0),
+        from: archived.map_or(0, |archived| archived.offset),
+        shelved: at.object().is_some(),
     }
 }

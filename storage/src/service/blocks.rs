@@ -3,7 +3,6 @@
 //! Storing individual blocks (`PutBlocks`) is the legacy format of release 0.4.0. Newer clients store packs.
 //! Reads look in both.
 
-use crate::error::Error;
 use crate::repair::reader::Reader;
 use crate::service::packs::{Lookup, Packs};
 use crate::service::placement::Placements;
@@ -57,19 +56,24 @@ impl Blocks {
         if r.packs {
             self.packs.require_packs().await?;
         }
-        if !may_share {
-            let is_missing = hashes.iter().map(|hash| Ok(!self.catalog.owns(shard, *hash, owner)?));
-            let is_missing = is_missing.collect::<Result<_, Error>>().map_err(internal)?;
-            return Ok(v1::PinReply { is_missing });
+        let mut is_missing = vec![true; hashes.len()];
+        if may_share {
+            let command = match r.packs {
+                true => Command::PinPacks { owner, packs: hashes.clone() },
+                false => Command::Pin { owner, hashes: hashes.clone() },
+            };
+            match self.shards.propose(shard, command, Bytes::new()).await? {
+                CommandOutcome::Missing(missing) => is_missing = missing,
+                _ => return Err(Status::internal("unexpected outcome of a Pin command")),
+            }
         }
-        let command = match r.packs {
-            true => Command::PinPacks { owner, packs: hashes },
-            false => Command::Pin { owner, hashes },
-        };
-        match self.shards.propose(shard, command, Bytes::new()).await? {
-            CommandOutcome::Missing(is_missing) => Ok(v1::PinReply { is_missing }),
-            _ => Err(Status::internal("unexpected outcome of a Pin command")),
+        for (is_missing, hash) in is_missing.iter_mut().zip(hashes).filter(|(is_missing, _)| **is_missing) {
+            *is_missing = match r.packs {
+                true => !self.packs.has_pack(owner, hash).await?,
+                false => may_share || !self.catalog.owns(shard, hash, owner).map_err(internal)?,
+            };
         }
+        Ok(v1::PinReply { is_missing })
     }
 
     pub(crate) async fn handle_put_blocks(

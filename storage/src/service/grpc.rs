@@ -1,5 +1,6 @@
 //! The entry point of each `LogStore` RPC. The longer handlers are in the neighbouring modules.
 
+use crate::service::listing::LISTED_BYTES;
 use crate::service::recordings::{describe, read_manifest, recording_row};
 use crate::service::{ReplyStream, StoreService, hash, internal, origin, recording_id};
 use crate::state::apply::{ADDRESS_BYTES_MAX, CommandOutcome, TOKEN_BYTES_MAX};
@@ -12,17 +13,14 @@ use heddle_link::clock::unix_ms;
 use heddle_proto::manifest::MANIFEST_BYTES_MAX;
 use heddle_proto::v1::log_store_server::LogStore;
 use heddle_proto::{v1, wire};
-use heddle_store::wire::{Attempt, BULK_BYTES_MAX, RESUME_KEY, TrashScope, clock_of};
-use prost::Message as _;
+use heddle_store::wire::{
+    Attempt, BULK_BYTES_MAX, DETACHED_KEY, RESUME_KEY, SEARCH_MAX, TrashScope, clock_of,
+};
 use std::collections::BTreeMap;
 use std::future::Future;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Response, Status, Streaming};
-
-/// Once a reply that lists recordings exceeds this many bytes, no more rows are added, and the client
-/// requests the rest. This is far enough below the message size limit that the last row always fits.
-const LISTED_BYTES: usize = 1 << 20;
+use tonic::{Request, Response, Status, Streaming};
 
 #[tonic::async_trait]
 impl LogStore for StoreService {
@@ -166,37 +164,20 @@ impl LogStore for StoreService {
     async fn list(&self, request: Request<v1::ListRequest>) -> Result<Response<v1::ListReply>, Status> {
         let caller = Caller::of(&request);
         let scope = TrashScope::of(request.metadata());
-        let mut request = request.into_inner();
-        for (key, value) in caller.only().into_iter().flatten() {
-            let asked = request.labels.insert(key.clone(), value.clone());
-            if asked.is_some_and(|asked| asked != *value) {
-                return Ok(Response::new(v1::ListReply::default()));
-            }
-        }
-        let after = if request.after.is_empty() { None } else { Some(recording_id(&request.after)?) };
-        self.shards.read_index_all().await?;
-        let found = self.name_index.find(&self.reader, request, scope, after).await.map_err(internal)?;
-        let mut recordings = vec![];
-        let mut bytes = 0;
-        for (id, shard) in found {
-            if bytes > LISTED_BYTES {
-                return Ok(Response::new(v1::ListReply { recordings, more: true }));
-            }
-            let row = match recording_row(&self.catalog, shard, id) {
-                // The recording was deleted after the index was searched.
-                Err(status) if status.code() == Code::NotFound => continue,
-                found => found?,
-            };
-            // A manifest that is corrupt on all replicas must not prevent listing other recordings.
-            let manifest = read_manifest(&self.reader, shard, id, &row).await.unwrap_or_default();
-            if self.authorizer.authorize_manifest(&caller, &manifest).is_err() {
-                continue;
-            }
-            let described = v1::RecordingRow { manifest, ..describe(&self.catalog, shard, id, row)? };
-            bytes += described.encoded_len();
-            recordings.push(described);
-        }
-        Ok(Response::new(v1::ListReply { recordings, more: false }))
+        self.handle_list(&caller, request.into_inner(), scope).await.map(Response::new)
+    }
+
+    async fn search(&self, request: Request<v1::SearchRequest>) -> Result<Response<v1::SearchReply>, Status> {
+        let caller = Caller::of(&request);
+        let scope = TrashScope::of(request.metadata());
+        self.handle_search(&caller, request.into_inner(), scope).await.map(Response::new)
+    }
+
+    async fn get_many(
+        &self,
+        request: Request<v1::GetManyRequest>,
+    ) -> Result<Response<v1::GetManyReply>, Status> {
+        self.handle_get_many(&Caller::of(&request), request.into_inner()).await.map(Response::new)
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::RecordingRow>, Status> {
@@ -265,6 +246,10 @@ impl LogStore for StoreService {
         self.archiving.handle_list_packs(request.into_inner()).await.map(Response::new)
     }
 
+    async fn locate(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::LocateReply>, Status> {
+        self.archiving.handle_locate(recording_id(&request.get_ref().recording)?).await.map(Response::new)
+    }
+
     async fn read_packs(
         &self,
         request: Request<v1::ReadPacksRequest>,
@@ -277,6 +262,9 @@ impl LogStore for StoreService {
         request: Request<v1::SetArchivedRequest>,
     ) -> Result<Response<v1::SetArchivedReply>, Status> {
         let attempt = Attempt::of(request.metadata());
+        if !request.metadata().contains_key(DETACHED_KEY) {
+            self.archiving.check_packs_have_rows(request.get_ref()).await?;
+        }
         self.archiving.handle_set_archived(attempt, request.into_inner()).await.map(Response::new)
     }
 
@@ -289,10 +277,7 @@ impl LogStore for StoreService {
         &self,
         request: Request<v1::ArchiveObjectsRequest>,
     ) -> Result<Response<v1::ArchiveObjectsReply>, Status> {
-        self.shards.read_index_all().await?;
-        let live = self.catalog.live_objects();
-        let named = request.into_inner().objects.into_iter().filter(|object| live.contains(object));
-        Ok(Response::new(v1::ArchiveObjectsReply { named: named.collect() }))
+        self.archiving.handle_archive_objects(request.into_inner()).await.map(Response::new)
     }
 
     async fn probe_archive(
@@ -380,6 +365,27 @@ impl LogStore for StoreService {
                 rows.push(v1::MetaRow { key, value });
             }
         }
+    }
+
+    async fn meta_get(
+        &self,
+        request: Request<v1::MetaGetRequest>,
+    ) -> Result<Response<v1::MetaGetReply>, Status> {
+        self.shards.read_index(0).await?;
+        let mut reply = v1::MetaGetReply::default();
+        let mut bytes = 0;
+        for key in request.into_inner().keys.into_iter().take(SEARCH_MAX) {
+            if let Some(at) = self.catalog.get(&Key::meta(&key)).map_err(internal)? {
+                let value = self.reader.read(&Key::meta(&key).0, at).await.map_err(internal)?;
+                bytes += key.len() + value.len();
+                reply.rows.push(v1::MetaRow { key, value });
+            }
+            reply.handled += 1;
+            if bytes > LISTED_BYTES {
+                break;
+            }
+        }
+        Ok(Response::new(reply))
     }
 
     async fn replicas(&self, _: Request<v1::ReplicasRequest>) -> Result<Response<v1::ReplicasReply>, Status> {

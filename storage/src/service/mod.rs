@@ -1,23 +1,28 @@
 //! The `LogStore` gRPC service. It validates and authorizes requests, proposes commands and serves reads.
 
 mod archive;
+mod archived_log;
 mod authorization;
 mod blocks;
 mod deletion;
+mod detached;
 mod exposure;
 mod grpc;
+mod index;
 mod labels;
+mod listing;
 pub(crate) mod metrics;
-mod name_index;
 mod origin;
 mod packs;
 mod placement;
 mod reconcile;
 mod recordings;
+mod restoration;
 mod resumption;
 mod shards;
 mod status;
 mod streams;
+mod upkeep;
 
 pub(crate) use authorization::created_unix_ms;
 
@@ -27,13 +32,15 @@ use crate::service::archive::Archiving;
 use crate::service::authorization::Authorizer;
 use crate::service::blocks::Blocks;
 use crate::service::deletion::DeletionRecords;
-use crate::service::name_index::NameIndex;
+use crate::service::detached::Detached;
+use crate::service::index::Index;
 use crate::service::packs::Packs;
 use crate::service::placement::Placements;
 use crate::service::reconcile::Reconciler;
 use crate::service::shards::Shards;
 use crate::service::status::Members;
 use crate::service::streams::Streams;
+use crate::service::upkeep::Upkeep;
 use crate::state::catalog::Catalog;
 use heddle_proto::{Hash, RecordingId};
 use heddle_store::StoreClient;
@@ -58,7 +65,7 @@ pub struct StoreService {
     deletion_records: DeletionRecords,
     members: Members,
     peers: StoreClient,
-    name_index: NameIndex,
+    index: Index,
     /// A lock that label changes take exclusively. A deletion takes it in shared mode, so that no legal hold
     /// can be added between the deletion's check and its commit.
     labelling: tokio::sync::RwLock<()>,
@@ -76,10 +83,12 @@ impl StoreService {
             Arc::new(Shards::new(shards, reader.replica.clone(), catalog.clone(), reader.addresses.clone()));
         let placements = Arc::new(Placements::new(shards.clone(), catalog.clone(), peers.clone()));
         let authorizer = Arc::new(Authorizer::new(shards.clone(), reader.clone(), placements.clone()));
-        let packs = Arc::new(Packs::new(shards.clone(), reader.clone()));
-        let name_index = NameIndex::default();
+        let detached = Arc::new(Detached::new(shards.clone(), reader.clone()));
+        let packs = Arc::new(Packs::new(shards.clone(), reader.clone(), detached.clone()));
+        let index = Index::new(catalog.clone(), shards.count());
+        tokio::spawn(Upkeep::run(shards.clone(), reader.clone(), detached.clone()));
         let reconciler =
-            Arc::new(Reconciler::new(shards.clone(), reader.clone(), peers.clone(), name_index.clone()));
+            Arc::new(Reconciler::new(shards.clone(), catalog.clone(), peers.clone(), index.clone()));
         tokio::spawn(reconciler.clone().reconcile_all());
         StoreService {
             streams: Arc::new(Streams::new(
@@ -87,9 +96,17 @@ impl StoreService {
                 reader.clone(),
                 placements.clone(),
                 authorizer.clone(),
+                detached.clone(),
             )),
             blocks: Arc::new(Blocks::new(shards.clone(), reader.clone(), placements.clone(), packs.clone())),
-            archiving: Arc::new(Archiving::new(shards.clone(), reader.clone(), placements.clone())),
+            archiving: Arc::new(Archiving::new(
+                shards.clone(),
+                reader.clone(),
+                placements.clone(),
+                detached,
+                packs.clone(),
+                peers.clone(),
+            )),
             deletion_records: DeletionRecords::new(shards.clone(), catalog.clone(), peers.clone()),
             peers,
             members: Members::new(reader.cluster, shards.clone(), catalog.clone(), reader.addresses.clone()),
@@ -100,7 +117,7 @@ impl StoreService {
             authorizer,
             packs,
             reconciler,
-            name_index,
+            index,
             labelling: Default::default(),
         }
     }
@@ -109,6 +126,8 @@ impl StoreService {
 pub(crate) fn internal(error: Error) -> Status {
     tracing::error!(%error, "cannot read stored data");
     match error {
+        // Another replica can answer, and so can this one a moment later.
+        Error::DamagedTable { .. } | Error::Outdated => Status::unavailable(error.to_string()),
         Error::Archive(why) => Status::data_loss(format!("{ARCHIVE_PREFIX}{why}")),
         error => Status::data_loss(error.to_string()),
     }

@@ -10,7 +10,9 @@
 //! pack's bytes. At least half of every referenced pack is therefore in use, so packs never need to be
 //! rewritten to reclaim space.
 
+use crate::journal::Location;
 use crate::repair::reader::Reader;
+use crate::service::detached::Detached;
 use crate::service::shards::{Shards, feature_unavailable};
 use crate::service::{internal, recording_id};
 use crate::state::apply::CommandOutcome;
@@ -60,6 +62,22 @@ struct IndexEntries {
     blocks: HashMap<[u8; 16], (u32, Place)>,
 }
 
+/// The place from which a pack is read.
+#[derive(Clone, Copy, Debug)]
+enum Source {
+    /// The location in the pack's row.
+    Row(Location),
+    /// The location in the entry of a detached recording, which has no checksum.
+    Entry(Location),
+}
+
+impl Source {
+    fn at(self) -> Location {
+        let (Source::Row(at) | Source::Entry(at)) = self;
+        at
+    }
+}
+
 /// Whether a lookup may refresh the cached block index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lookup {
@@ -90,6 +108,7 @@ pub(crate) struct Packs {
     shards: Arc<Shards>,
     catalog: Catalog,
     reader: Reader,
+    detached: Arc<Detached>,
     /// The block indexes of recently used recordings.
     indexes: Mutex<LruCache<RecordingId, Arc<Index>>>,
     /// Whether all groups are known to have the feature level for packs.
@@ -99,11 +118,12 @@ pub(crate) struct Packs {
 }
 
 impl Packs {
-    pub(crate) fn new(shards: Arc<Shards>, reader: Reader) -> Packs {
+    pub(crate) fn new(shards: Arc<Shards>, reader: Reader, detached: Arc<Detached>) -> Packs {
         Packs {
             shards,
             catalog: reader.catalog.clone(),
             reader,
+            detached,
             indexes: Mutex::new(LruCache::new(INDEXES_MAX)),
             is_enabled: AtomicBool::new(false),
             search: tokio::sync::Mutex::default(),
@@ -144,37 +164,84 @@ impl Packs {
         Ok(row.map(|row| (key, row)))
     }
 
-    /// Returns a pack's directory of blocks, or `None` if the pack is missing or unreadable. An unreadable
-    /// pack is not an error, so that blocks in other packs can still be found.
-    async fn directory(&self, name: Hash) -> Result<Option<Vec<(Hash, Place)>>, Status> {
-        let Some((key, row)) = self.pack_row(name)? else { return Ok(None) };
-        let directory = async {
-            let head = self.reader.read_part(row.at, 0, pack::HEAD as u32).await.ok()?;
-            let head = head.first_chunk()?;
-            let bytes = u32::try_from(pack::directory_bytes(head)?).ok()?;
-            pack::directory(head, &self.reader.read_part(row.at, pack::HEAD as u32, bytes).await.ok()?)
-        };
-        if let Some(found) = directory.await {
-            return Ok(Some(found));
+    /// Returns the source of a pack, if the recording has that pack.
+    async fn source(&self, id: RecordingId, name: Hash) -> Result<Option<Source>, Status> {
+        if let Some(row) =
+            self.catalog.owned(block_shard(name, self.shards.count()), name, id).map_err(internal)?
+        {
+            return Ok(Some(Source::Row(row.at)));
         }
-        // The pack was moved or is corrupt. Reading it whole finds the new location or repairs it.
-        let whole = self.reader.read(&key.0, row.at).await;
-        let whole = whole.inspect_err(|error| tracing::error!(%error, pack = %name, "cannot read a pack"));
-        Ok(whole.ok().and_then(|bytes| {
-            let (head, rest) = bytes.split_first_chunk()?;
-            pack::directory(head, rest.get(..pack::directory_bytes(head)?)?)
-        }))
+        let layout = self.detached.layout(id).await?;
+        let Some(at) = layout.and_then(|layout| layout.packs.get(&name).copied()) else { return Ok(None) };
+        // Another recording may have the pack on this replica's disk.
+        let local = self.pack_row(name)?.filter(|(_, row)| row.at.object().is_none());
+        Ok(Some(local.map_or(Source::Entry(at), |(_, row)| Source::Row(row.at))))
     }
 
-    /// Reads one block from the pack `name`, whose catalog row is `row`.
-    async fn block_in(&self, name: Hash, row: &BlockRow, place: Place) -> Result<Option<Bytes>, Status> {
-        if let Ok(block) = self.reader.read_part(row.at, place.from, place.bytes).await
+    /// Returns whether a recording has a pack, either through a row or through its entry.
+    pub(crate) async fn has_pack(&self, id: RecordingId, name: Hash) -> Result<bool, Status> {
+        Ok(self.source(id, name).await?.is_some())
+    }
+
+    /// Reads a whole pack of a recording.
+    pub(crate) async fn read_pack(&self, id: RecordingId, name: Hash) -> Result<Bytes, Status> {
+        let mut source = self.source(id, name).await?;
+        if source.is_none() {
+            self.shards.read_index_all().await?;
+            source = self.source(id, name).await?;
+        }
+        self.read_whole(
+            name,
+            source.ok_or_else(|| Status::not_found(format!("the recording has no pack {name}")))?,
+        )
+        .await
+    }
+
+    async fn read_whole(&self, name: Hash, source: Source) -> Result<Bytes, Status> {
+        let key = Key::block(block_shard(name, self.shards.count()), name);
+        match source {
+            Source::Row(at) => self.reader.read(&key.0, at).await.map_err(internal),
+            Source::Entry(at) => match (self.detached.read_pack(name, at).await, self.pack_row(name)?) {
+                // Another recording may have a repaired copy.
+                (Err(status), Some((_, row)))
+                    if (row.at.segment, row.at.offset) != (at.segment, at.offset) =>
+                {
+                    self.reader.read(&key.0, row.at).await.map_err(|_| status)
+                }
+                (read, _) => read,
+            },
+        }
+    }
+
+    /// Returns a pack's directory of blocks, or `None` if the pack is missing or unreadable. An unreadable
+    /// pack is not an error, so that blocks in other packs can still be found.
+    async fn directory(&self, name: Hash, source: Source) -> Option<Vec<(Hash, Place)>> {
+        let directory = async {
+            let head = self.reader.read_part(source.at(), 0, pack::HEAD as u32).await.ok()?;
+            let head = head.first_chunk()?;
+            let bytes = u32::try_from(pack::directory_bytes(head)?).ok()?;
+            pack::directory(head, &self.reader.read_part(source.at(), pack::HEAD as u32, bytes).await.ok()?)
+        };
+        if let Some(found) = directory.await {
+            return Some(found);
+        }
+        // The pack was moved or is corrupt. Reading it whole finds the new location or repairs it.
+        let whole = self.read_whole(name, source).await;
+        let whole = whole.inspect_err(
+            |error| tracing::error!(error = error.message(), pack = %name, "cannot read a pack"),
+        );
+        let (head, rest) = whole.as_ref().ok()?.split_first_chunk()?;
+        pack::directory(head, rest.get(..pack::directory_bytes(head)?)?)
+    }
+
+    /// Reads one block from the pack `name`.
+    async fn block_in(&self, name: Hash, source: Source, place: Place) -> Result<Option<Bytes>, Status> {
+        if let Ok(block) = self.reader.read_part(source.at(), place.from, place.bytes).await
             && place.holds(&block)
         {
             return Ok(Some(block));
         }
-        let key = Key::block(block_shard(name, self.shards.count()), name);
-        let whole = self.reader.read(&key.0, row.at).await.map_err(internal)?;
+        let whole = self.read_whole(name, source).await?;
         let part = whole.get(place.from as usize..).and_then(|rest| rest.get(..place.bytes as usize));
         Ok(part.map(Bytes::copy_from_slice))
     }
@@ -185,7 +252,12 @@ impl Packs {
         for group in 1..=self.shards.count() {
             packs.extend(self.catalog.packs_of(group, id).map_err(internal)?);
         }
-        let now: HashSet<Hash> = packs.iter().copied().collect();
+        let mut now: HashSet<Hash> = packs.iter().copied().collect();
+        if let Some(layout) = self.detached.layout(id).await? {
+            let mut others = Vec::from_iter(layout.packs.iter().filter(|(name, _)| now.insert(**name)));
+            others.sort_by_key(|(_, at)| (at.segment, at.offset));
+            packs.extend(others.into_iter().map(|(name, _)| *name));
+        }
         // A recording loses packs only when it is deleted, after which a new recording may reuse its id. If a
         // cached pack is gone, the index is therefore outdated and must be rebuilt.
         if !known.packs.iter().all(|pack| now.contains(pack)) {
@@ -193,7 +265,8 @@ impl Packs {
         }
         let before: HashSet<Hash> = known.packs.iter().copied().collect();
         for name in packs.into_iter().filter(|name| !before.contains(name)) {
-            let Some(directory) = self.directory(name).await? else { continue };
+            let Some(source) = self.source(id, name).await? else { continue };
+            let Some(directory) = self.directory(name, source).await else { continue };
             let number = known.packs.len() as u32;
             known.packs.push(name);
             for (hash, place) in directory {
@@ -224,9 +297,8 @@ impl Packs {
             let Some((number, place)) = known.blocks.get(&short(hash)).copied() else { continue };
             let name = known.packs[number as usize];
             // Check the ownership again, because the recording may have been deleted since it was indexed.
-            if let Some(row) =
-                self.catalog.owned(block_shard(name, self.shards.count()), name, id).map_err(internal)?
-                && let Some(block) = self.block_in(name, &row, place).await?
+            if let Some(source) = self.source(id, name).await?
+                && let Some(block) = self.block_in(name, source, place).await?
             {
                 return Ok(Some(block));
             }
@@ -259,20 +331,33 @@ impl Packs {
                 let (rows, resume_at) = self.catalog.range(&next, &to, 512).map_err(internal)?;
                 for (key, _) in rows {
                     let Ok(name) = Hash::from_slice(Key::rest(&key)) else { continue };
-                    let directory = self.directory(name).await?.unwrap_or_default();
+                    let Some((_, row)) = self.pack_row(name)? else { continue };
+                    let directory = self.directory(name, Source::Row(row.at)).await.unwrap_or_default();
                     let Some((_, place)) = directory.iter().find(|(known, _)| known == hash) else {
                         continue;
                     };
-                    let Some((_, row)) = self.pack_row(name)? else { continue };
                     // Cache the block index of the recording that owns this pack, because the next requests
                     // are probably for the same recording.
                     let index = self.index(row.owner);
                     self.update(row.owner, &index, &mut *index.known.lock().await).await?;
-                    return self.block_in(name, &row, *place).await;
+                    return self.block_in(name, Source::Row(row.at), *place).await;
                 }
                 match resume_at {
                     Some(resume_at) => next = resume_at,
                     None => break,
+                }
+            }
+        }
+        for group in 1..=self.shards.count() {
+            let (first, to) = Key::span_of(group, b'D', &[]);
+            let mut next = Some(first);
+            while let Some(from) = next {
+                let rows;
+                (rows, next) = self.catalog.range(&from, &to, 512).map_err(internal)?;
+                for (key, _) in rows {
+                    if let Ok(Some(block)) = self.read_packed(Key::id_of(&key), hash, Lookup::Refresh).await {
+                        return Ok(Some(block));
+                    }
                 }
             }
         }
@@ -358,10 +443,10 @@ impl Packs {
         likely.sort_unstable_by(|a, b| b.cmp(a));
         for (_, name) in likely.into_iter().take(CANDIDATES_MAX) {
             // Skip evicted packs, so that a new recording never waits for or depends on the archive.
-            if self.pack_row(name)?.is_some_and(|(_, row)| row.at.object().is_some()) {
+            let Some((_, row)) = self.pack_row(name)?.filter(|(_, row)| row.at.object().is_none()) else {
                 continue;
-            }
-            let Some(directory) = self.directory(name).await? else { continue };
+            };
+            let Some(directory) = self.directory(name, Source::Row(row.at)).await else { continue };
             let bytes =
                 |blocks: &[(Hash, Place)]| blocks.iter().map(|(_, place)| u64::from(place.bytes)).sum();
             let all: u64 = bytes(&directory);

@@ -38,16 +38,21 @@ impl Placements {
 
     /// Returns the shard of a recording. If it has none and `is_new` is set, assigns one.
     pub(crate) async fn shard_of(&self, id: RecordingId, is_new: bool) -> Result<u32, Status> {
+        if is_new && self.catalog.raw(&Key::placement(id).0).map_err(internal)?.is_none() {
+            return self.request_placement(id).await;
+        }
+        self.find(id).await?.ok_or_else(|| Status::not_found(format!("no recording {id}")))
+    }
+
+    /// Returns the shard of a recording, if it has one.
+    pub(crate) async fn find(&self, id: RecordingId) -> Result<Option<u32>, Status> {
         let lookup = || self.catalog.get::<u32>(&Key::placement(id)).map_err(internal);
         if let Some(shard) = lookup()? {
-            return Ok(shard);
-        }
-        if is_new {
-            return self.request_placement(id).await;
+            return Ok(Some(shard));
         }
         // The assignment may be committed but not yet applied on this replica.
         self.shards.read_index(0).await?;
-        lookup()?.ok_or_else(|| Status::not_found(format!("no recording {id}")))
+        lookup()
     }
 
     /// Asks shard 0 to assign the recording to a shard, or to protect its existing assignment from cleanup.

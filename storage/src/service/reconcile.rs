@@ -7,9 +7,8 @@
 //! An owner is stored only as a recording id, so the store cannot tell a deleted recording from a new one with that
 //! id. A client that opens the id during the deletion is therefore told to retry.
 
-use crate::repair::reader::Reader;
+use crate::service::index::Index;
 use crate::service::internal;
-use crate::service::name_index::NameIndex;
 use crate::service::shards::Shards;
 use crate::state::catalog::Catalog;
 use crate::state::schema::{Key, OWNED_BLOCKS, OWNED_PACKS, RecordingRow};
@@ -33,19 +32,13 @@ const ORPHAN_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 pub(crate) struct Reconciler {
     shards: Arc<Shards>,
     catalog: Catalog,
-    reader: Reader,
     peers: StoreClient,
-    name_index: NameIndex,
+    index: Index,
 }
 
 impl Reconciler {
-    pub(crate) fn new(
-        shards: Arc<Shards>,
-        reader: Reader,
-        peers: StoreClient,
-        name_index: NameIndex,
-    ) -> Reconciler {
-        Reconciler { shards, catalog: reader.catalog.clone(), reader, peers, name_index }
+    pub(crate) fn new(shards: Arc<Shards>, catalog: Catalog, peers: StoreClient, index: Index) -> Reconciler {
+        Reconciler { shards, catalog, peers, index }
     }
 
     /// Releases a deleted recording's blocks in all shards, and then removes its row.
@@ -84,9 +77,10 @@ impl Reconciler {
     }
 
     async fn finish_deletions(&self, led: &BTreeSet<u32>) -> Result<(), Status> {
-        let deleted = self.name_index.deleted(&self.reader).await.map_err(internal)?;
-        for (id, _) in deleted.into_iter().filter(|(_, shard)| led.contains(shard)) {
-            self.reconcile(id).await?;
+        for &shard in led {
+            for id in self.index.query(move |rows| rows.deleted(shard)).await.map_err(internal)? {
+                self.reconcile(id).await?;
+            }
         }
         Ok(())
     }

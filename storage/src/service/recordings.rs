@@ -2,11 +2,10 @@
 
 use crate::repair::reader::Reader;
 use crate::service::internal;
-use crate::service::name_index::state_name;
 use crate::state::catalog::Catalog;
 use crate::state::schema::{ArchivedRow, Key, RecordingRow, RecordingState};
 use bytes::Bytes;
-use heddle_proto::{RecordingId, v1};
+use heddle_proto::{RecordingId, v1, wire};
 use tonic::Status;
 
 pub(crate) fn recording_row(catalog: &Catalog, shard: u32, id: RecordingId) -> Result<RecordingRow, Status> {
@@ -63,4 +62,15 @@ pub(crate) async fn read_manifest(
     row: &RecordingRow,
 ) -> Result<Bytes, Status> {
     reader.read(&Key::recording(shard, id).0, row.manifest).await.map_err(internal)
+}
+
+/// Returns the name of a recording state in the gRPC API.
+fn state_name(state: RecordingState) -> String {
+    match state {
+        RecordingState::Recording => wire::RecordingState::Recording,
+        RecordingState::Sealed => wire::RecordingState::Sealed,
+        RecordingState::Truncated => wire::RecordingState::Cut,
+        RecordingState::Deleted => wire::RecordingState::Deleted,
+    }
+    .into()
 }

@@ -200,6 +200,7 @@ fn refusal_status(refusal: Refusal) -> Status {
         Refusal::Sealed => Status::failed_precondition("SEALED: the recording has ended"),
         Refusal::NotFound => Status::not_found("no such recording"),
         Refusal::BeingDeleted => Status::unavailable("the recording is being deleted; retry the request"),
+        Refusal::Changed => Status::unavailable("the recording has changed; retry the request"),
         Refusal::Invalid(message) => Status::invalid_argument(message),
     }
 }

@@ -2,7 +2,9 @@
 
 use crate::raft::{Answer, RequestError};
 use crate::repair::reader::Reader;
+use crate::service::archived_log::ArchivedLog;
 use crate::service::authorization::Authorizer;
+use crate::service::detached::Detached;
 use crate::service::metrics::METRICS;
 use crate::service::placement::Placements;
 use crate::service::recordings::recording_row;
@@ -74,6 +76,7 @@ pub(crate) struct Streams {
     reader: Reader,
     placements: Arc<Placements>,
     authorizer: Arc<Authorizer>,
+    detached: Arc<Detached>,
 }
 
 impl Streams {
@@ -82,8 +85,9 @@ impl Streams {
         reader: Reader,
         placements: Arc<Placements>,
         authorizer: Arc<Authorizer>,
+        detached: Arc<Detached>,
     ) -> Streams {
-        Streams { shards, catalog: reader.catalog.clone(), reader, placements, authorizer }
+        Streams { shards, catalog: reader.catalog.clone(), reader, placements, authorizer, detached }
     }
 
     pub(crate) fn append_stream(
@@ -233,6 +237,7 @@ impl Streams {
             false => r.from_event,
         };
         let bounds = Bounds {
+            from_icount: if r.by_icount { r.from_icount } else { 0 },
             to_event: if r.to_event == 0 || r.by_icount { u64::MAX } else { r.to_event },
             to_icount: if r.to_icount == 0 || !r.by_icount { u64::MAX } else { r.to_icount },
         };
@@ -262,17 +267,35 @@ impl Streams {
             let (key, chunks) = self.catalog.chunks_at(shard, id, from).map_err(internal)?;
             // The log may have been rewritten into larger chunks since the last iteration, which changes the
             // chunk boundaries.
-            if chunks.is_empty() {
+            if chunks.first().is_none_or(|chunk| chunk.first_event > from) {
                 let row = recording_row(&self.catalog, shard, id)?;
+                if from < row.chain.events {
+                    if let Some(layout) = self.detached.layout(id).await? {
+                        if layout.last_chunk != row.chain.last_chunk {
+                            return Err(Status::data_loss(format!(
+                                "the archive has another log for recording {id}"
+                            )));
+                        }
+                        let log = ArchivedLog { reader: &self.reader, id, layout: &layout };
+                        return send_archived_chunks(&log, from, &bounds, replies).await;
+                    }
+                    // The chunk has arrived, or the recording was attached, since the rows were read.
+                    if self.catalog.chunks_at(shard, id, from).map_err(internal)?.1.is_empty() {
+                        return Err(Status::unavailable(
+                            "the recording's log is changing; retry the request",
+                        ));
+                    }
+                    continue;
+                }
                 if !follows || row.state != RecordingState::Recording {
                     return Ok(());
                 }
                 tokio::select! {
-                                    () = changed => {}
-                                    // If this replica is cut off from the leader, the client must go to another.
-                () = tokio::time::sleep(FOLLOW_INTERVAL) => self.shards.read_index(shard).await?,
-                                    () = replies.closed() => return Ok(()),
-                                }
+                    () = changed => {}
+                    // If this replica is cut off from the leader, the client must go to another.
+                    () = tokio::time::sleep(FOLLOW_INTERVAL) => self.shards.read_index(shard).await?,
+                    () = replies.closed() => return Ok(()),
+                }
                 continue;
             }
             for row in chunks {
@@ -280,6 +303,9 @@ impl Streams {
                     return Ok(());
                 }
                 from = row.end_event();
+                if row.last_icount < bounds.from_icount {
+                    continue;
+                }
                 let bytes = self.reader.read(&key, row.at).await.map_err(internal)?;
                 let chunk = Chunk::parse(bytes).map_err(|error| {
                     Status::data_loss(format!("chunk at event {} of {id}: {error}", row.first_event))
@@ -293,8 +319,33 @@ impl Streams {
     }
 }
 
-/// The position at which a read ends.
+async fn send_archived_chunks(
+    log: &ArchivedLog<'_>,
+    from: u64,
+    bounds: &Bounds,
+    replies: &mpsc::Sender<Result<v1::ReadReply, Status>>,
+) -> Result<(), Status> {
+    let first = log
+        .find_part(|header| header.first_event <= from || header.first_icount < bounds.from_icount)
+        .await?;
+    for number in first..log.layout.log.len() {
+        for Chunk { header, bytes, .. } in log.part(number).await? {
+            if header.first_event >= bounds.to_event || header.first_icount > bounds.to_icount {
+                return Ok(());
+            }
+            let is_wanted = header.end_event() > from && header.last_icount >= bounds.from_icount;
+            let is_closed = is_wanted && replies.send(Ok(v1::ReadReply { chunk: bytes })).await.is_err();
+            if is_closed || header.end_event() >= bounds.to_event {
+                return Ok(());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The limits of a read, apart from its first event.
 struct Bounds {
+    from_icount: u64,
     to_event: u64,
     to_icount: u64,
 }

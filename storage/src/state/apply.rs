@@ -9,6 +9,7 @@ use crate::error::Error;
 use crate::journal::Location;
 use crate::state::catalog::Txn;
 use crate::state::command::{Command, Proposal};
+use crate::state::levels::COLD_ROWS;
 use crate::state::schema::{
     Chain, ChunkRow, DesiredState, Key, MemberRow, OWNED_BLOCKS, OWNED_PACKS, RecordingRow, RecordingState,
     chunks_of, is_page_full,
@@ -72,6 +73,8 @@ pub enum Refusal {
     NotFound,
     /// The command raced with the deletion of a recording, so the caller should retry.
     BeingDeleted,
+    /// The recording has changed since the command was prepared, so the caller should retry.
+    Changed,
     /// The command is malformed or not allowed.
     Invalid(String),
 }
@@ -117,10 +120,19 @@ impl ApplyContext<'_, '_> {
     /// Applies the command. An error is a local failure, and must stop the replica.
     pub fn apply(mut self, proposal: Proposal) -> Result<CommandOutcome, Error> {
         let level = proposal.command.level();
-        if level > 0 && self.rows.get::<u32>(&Key::level(self.group))?.unwrap_or(0) < level {
+        if level > 0 && self.level()? < level {
             return refused(Refusal::Invalid(format!("the shard has not reached feature level {level} yet")));
         }
-        match proposal.command {
+        let reindexed = proposal.command.reindexed();
+        let outcome = self.execute(proposal.command)?;
+        if let Some(id) = reindexed.filter(|_| !matches!(outcome, CommandOutcome::Refused(_))) {
+            self.reindex(id, None)?;
+        }
+        Ok(outcome)
+    }
+
+    fn execute(&mut self, command: Command) -> Result<CommandOutcome, Error> {
+        match command {
             Command::Open { recording, token, fence } => self.open(recording, token, fence),
             Command::Resume { recording, token } => self.resume(recording, &token),
             Command::Append { recording, epoch } => self.append(recording, epoch),
@@ -136,9 +148,11 @@ impl ApplyContext<'_, '_> {
             Command::PutPack { owner, pack, hints } => self.put_pack(owner, pack, hints),
             Command::PinPacks { owner, packs } => self.pin(OWNED_PACKS, owner, packs),
             Command::Level { level } => {
-                let key = Key::level(self.group);
-                let now = self.rows.get::<u32>(&key)?.unwrap_or(0);
-                self.rows.put(&key, &now.max(level));
+                let level = self.level()?.max(level);
+                self.rows.put(&Key::level(self.group), &level);
+                if level >= COLD_ROWS && self.rows.first(Key::span_of(self.group, b'r', &[]))?.is_none() {
+                    self.rows.put(&Key::index_complete(self.group), &());
+                }
                 Ok(CommandOutcome::Done)
             }
             Command::DropOwner { owner, until } => self.drop_owner(owner, until),
@@ -151,6 +165,7 @@ impl ApplyContext<'_, '_> {
             Command::Delete { recording } => self.delete(recording),
             Command::Relabel { recording } => self.relabel(recording),
             Command::ArchivePacks { packs } => self.archive_packs(packs),
+            Command::Archive { recording, .. } if self.is_detached(recording)? => refused(Refusal::Changed),
             Command::Archive { recording, archived, last_chunk, log } => {
                 self.archive(recording, archived, last_chunk, log)
             }
@@ -159,6 +174,9 @@ impl ApplyContext<'_, '_> {
             Command::PutChunks { recording, first_event } => self.put_chunks(recording, first_event),
             Command::Forget { recording } => self.forget(recording),
             Command::Abandon { recording } => self.abandon(recording),
+            Command::Rewrite { recording, .. } if self.is_detached(recording)? => {
+                refused(Refusal::Conflict("the recording is only in the archive".into()))
+            }
             Command::Rewrite { recording, epoch } => self.rewrite(recording, epoch),
             Command::Adopt { recording, epoch, old, new } => self.adopt(recording, epoch, old, new),
             Command::Place { recording, shard } => {
@@ -174,12 +192,38 @@ impl ApplyContext<'_, '_> {
                 if self.is_used_after(recording, until)? {
                     return refused(Refusal::BeingDeleted);
                 }
-                self.rows.remove(Key::placement(recording).0);
-                self.rows.remove(Key::last_use(self.group, recording).0);
+                self.rows.remove(Key::placement(recording).0)?;
+                self.rows.remove(Key::last_use(self.group, recording).0)?;
                 Ok(CommandOutcome::Done)
             }
             Command::Member { id, address, desired_state: wish } => self.member(id, address, wish),
+            Command::Merge { start, written_at, tables, merged } => {
+                self.merge(&start, written_at, tables, merged)
+            }
+            Command::Index { recording } => self.add_to_index(recording),
+            Command::CompleteIndex => {
+                self.rows.put(&Key::index_complete(self.group), &());
+                Ok(CommandOutcome::Done)
+            }
+            Command::Detach { recording, entry } => self.detach(recording, entry),
+            Command::DetachPacks { owner, until, packs } => self.detach_packs(owner, until, packs),
+            Command::RestorePage { recording, lengths } => self.restore_page(recording, &lengths),
+            Command::Attach { recording, changed_at, log } => self.attach(recording, changed_at, log),
         }
+    }
+
+    pub(crate) fn level(&self) -> Result<u32, Error> {
+        Ok(self.rows.get(&Key::level(self.group))?.unwrap_or(0))
+    }
+
+    /// Removes a recording's rows of the given kinds, and releases their data.
+    pub(crate) fn drop_rows_of(&mut self, id: RecordingId, kinds: &[u8]) -> Result<(), Error> {
+        for kind in kinds {
+            for (key, value) in self.rows.scan(Key::span_of(self.group, *kind, &id.0))? {
+                self.rows.drop_row(key, &value)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the journal location of a range of the bulk data, or `None` if the range is out of bounds.
@@ -203,7 +247,9 @@ impl ApplyContext<'_, '_> {
             last_chunk: row.chain.last_chunk,
         };
         let key = Key::recording(self.group, id);
-        let row = match self.rows.get::<RecordingRow>(&key)? {
+        let known = self.rows.get::<RecordingRow>(&key)?;
+        let manifest = known.is_none().then(|| self.bulk.clone());
+        let row = match known {
             Some(row) if row.state == RecordingState::Deleted => {
                 return refused(if fence { Refusal::NotFound } else { Refusal::BeingDeleted });
             }
@@ -229,6 +275,7 @@ impl ApplyContext<'_, '_> {
             }
         };
         self.rows.put(&key, &row);
+        self.reindex(id, manifest.as_deref())?;
         Ok(opened(&row))
     }
 
@@ -421,11 +468,8 @@ impl ApplyContext<'_, '_> {
         if row.state == RecordingState::Deleted {
             return Ok(CommandOutcome::Done);
         }
-        for kind in [b'c', b'w', b's', b'g', b'z'] {
-            for (key, value) in self.rows.scan(Key::span_of(self.group, kind, &id.0))? {
-                self.rows.drop_row(key, &value)?;
-            }
-        }
+        self.drop_rows_of(id, b"cwsgz")?;
+        self.release_objects(id)?;
         self.rows.release(row.manifest);
         row.state = RecordingState::Deleted;
         row.manifest = Location::NONE;
@@ -447,6 +491,7 @@ impl ApplyContext<'_, '_> {
                 row.manifest = self.bulk_location();
                 self.rows.retain(row.manifest);
                 self.rows.put(&key, &row);
+                self.reindex(id, Some(&self.bulk.clone()))?;
                 Ok(CommandOutcome::Done)
             }
         }
@@ -458,7 +503,7 @@ impl ApplyContext<'_, '_> {
             Some(row) if row.state != RecordingState::Deleted => {
                 return refused(Refusal::Conflict("the recording is not deleted".into()));
             }
-            Some(_) => self.rows.remove(key.0),
+            Some(_) => self.rows.remove(key.0)?,
             None => {}
         }
         Ok(CommandOutcome::Done)

@@ -4,8 +4,8 @@
 //! entry data   version u8 | 0 x3 | commands u32, then for each command:
 //!              head bytes u32 | bulk bytes u32 | head (postcard) | bulk
 //! ```
-//! Version 3 is used for entries that hold only commands of feature level 0. Versions 4 to 6 are used for
-//! entries that hold a command of level 1 to 3 (see `levels`). Version 2 is like version 3, except that
+//! Version 3 is used for entries that hold only commands of feature level 0. Versions 4 to 7 are used for
+//! entries that hold a command of level 1 to 4 (see `levels`). Version 2 is like version 3, except that
 //! `DropOwner` and `Unplace` lack their last field, `until`.
 //!
 //! A command's *bulk data* is its large payload, such as a chunk, a manifest or blocks. It is copied once,
@@ -16,11 +16,11 @@ use heddle_proto::{Hash, RecordingId};
 use serde::{Deserialize, Serialize};
 
 use crate::state::levels;
-use crate::state::schema::{ArchivedRow, DesiredState, Hint};
+use crate::state::schema::{ArchivedRow, CheckedEntry, DesiredState, Hint};
 
 /// The size, in bytes, up to which commands are batched into one entry.
 pub const ENTRY_BYTES: usize = 256 << 10;
-const VERSION: u8 = 6;
+const VERSION: u8 = 7;
 /// The version of entries that hold only commands of feature level 0. Each level adds one to it.
 const VERSION_OF_LEVEL_0: u8 = 3;
 /// The oldest entry version that this release reads.
@@ -248,6 +248,57 @@ pub enum Command {
         /// The token of the recording's writer.
         token: Vec<u8>,
     },
+    /// Replaces a table of cold rows with tables that also have some hot rows. The bulk data is the new tables.
+    Merge {
+        /// The key at which the old table starts.
+        start: Vec<u8>,
+        /// The index of the entry that wrote the old table, or zero if there is none.
+        written_at: u64,
+        /// The first key and the length of each new table.
+        tables: Vec<(Vec<u8>, u32)>,
+        /// The key of each merged row, and a hash of its value.
+        merged: Vec<(Vec<u8>, u64)>,
+    },
+    /// Adds a recording to the index unless it is there. The bulk data is its manifest, or empty if that is corrupt.
+    Index {
+        /// The recording to add.
+        recording: RecordingId,
+    },
+    /// Records that the index has all of the group's recordings.
+    CompleteIndex,
+    /// Drops the rows of an evicted recording's log, or switches a detached recording to a newer entry.
+    Detach {
+        /// The recording to detach.
+        recording: RecordingId,
+        /// The entry that locates its data from now on.
+        entry: CheckedEntry,
+    },
+    /// Drops an evicted owner's references to packs that its entry locates. Refused if the owner has been restored or
+    /// has gained a reference after the entry `until`.
+    DetachPacks {
+        /// The detached recording.
+        owner: RecordingId,
+        /// The applied index of this group's log, read before the caller confirmed that the recording is detached.
+        until: u64,
+        /// The hashes of the packs.
+        packs: Vec<Hash>,
+    },
+    /// Stores consecutive chunks of a detached recording. The bulk data is their concatenation.
+    RestorePage {
+        /// The recording that the chunks belong to.
+        recording: RecordingId,
+        /// The length of each chunk, in bytes.
+        lengths: Vec<u32>,
+    },
+    /// Ends the detachment of a recording whose chunks and packs all have rows again.
+    Attach {
+        /// The detached recording.
+        recording: RecordingId,
+        /// The index of the entry that last changed the recording, read before the caller checked its packs.
+        changed_at: u64,
+        /// The extents of the archived event log, each as (object, offset, number of chunks).
+        log: Vec<(u64, u32, u32)>,
+    },
 }
 
 impl Command {
@@ -262,7 +313,31 @@ impl Command {
             | Command::Restore { .. }
             | Command::PutChunks { .. } => levels::ARCHIVE,
             Command::Resume { .. } => levels::RESUME,
+            Command::Merge { .. }
+            | Command::Index { .. }
+            | Command::CompleteIndex
+            | Command::Detach { .. }
+            | Command::DetachPacks { .. }
+            | Command::RestorePage { .. }
+            | Command::Attach { .. } => levels::COLD_ROWS,
             _ => 0,
+        }
+    }
+
+    /// Returns the recording whose rows in the index the command may change, unless it updates them itself.
+    pub(crate) fn reindexed(&self) -> Option<RecordingId> {
+        match self {
+            Command::Resume { recording, .. }
+            | Command::Seal { recording, .. }
+            | Command::AddSnapshot { recording, .. }
+            | Command::Adopt { recording, .. }
+            | Command::Delete { recording }
+            | Command::Forget { recording }
+            | Command::Abandon { recording }
+            | Command::Archive { recording, .. }
+            | Command::Evict { recording }
+            | Command::Restore { recording } => Some(*recording),
+            _ => None,
         }
     }
 

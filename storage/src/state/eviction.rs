@@ -11,6 +11,7 @@
 use crate::error::Error;
 use crate::journal::Location;
 use crate::state::apply::{ApplyContext, CommandOutcome, Refusal, refused};
+use crate::state::levels::COLD_ROWS;
 use crate::state::schema::{
     ArchivedRow, BlockRow, ChunkRow, Key, OWNED_PACKS, RecordingRow, RecordingState, chunks_of,
 };
@@ -64,9 +65,7 @@ impl ApplyContext<'_, '_> {
                 "the archived event log has a different number of chunks".into(),
             ));
         }
-        for (key, page) in self.rows.scan(Key::span_of(self.group, b'g', &id.0))? {
-            self.rows.drop_row(key, &page)?;
-        }
+        self.drop_rows_of(id, b"g")?;
         let mut parts = log.into_iter();
         let mut object = 0;
         let mut at = 0;
@@ -134,9 +133,12 @@ impl ApplyContext<'_, '_> {
     }
 
     pub(crate) fn restore(&mut self, id: RecordingId) -> Result<CommandOutcome, Error> {
+        if self.level()? >= COLD_ROWS {
+            self.record_use(id);
+        }
         let mark = Key::evicted(self.group, id);
         if self.rows.has(&mark)? {
-            self.rows.remove(mark.0);
+            self.rows.remove(mark.0)?;
             for pack in self.packs_of(id)? {
                 self.promote_owner(pack, id)?;
             }
@@ -205,12 +207,12 @@ impl ApplyContext<'_, '_> {
         let key = Key::archived_pack(self.group, pack);
         if let Some(location) = self.rows.get::<Location>(&key)? {
             self.rows.release(location);
-            self.rows.remove(key.0);
+            self.rows.remove(key.0)?;
         }
         Ok(())
     }
 
-    fn packs_of(&self, id: RecordingId) -> Result<Vec<Hash>, Error> {
+    pub(crate) fn packs_of(&self, id: RecordingId) -> Result<Vec<Hash>, Error> {
         let pages = self.rows.scan(Key::span_of(self.group, OWNED_PACKS, &id.0))?;
         Ok(pages.iter().flat_map(|(_, page)| page.as_chunks().0.iter().copied().map(Hash)).collect())
     }
@@ -236,12 +238,12 @@ impl ApplyContext<'_, '_> {
         let evicted_key = Key::evicted_owner(self.group, hash, owner);
         if row.owner != owner {
             if self.rows.has(&additional_key)? {
-                self.rows.remove(additional_key.0);
+                self.rows.remove(additional_key.0)?;
                 self.rows.put(&evicted_key, &());
             }
         } else if let Some((next, _)) = self.rows.first(Key::span_of(self.group, b'o', &hash.0))? {
             let id = next.last_chunk::<16>().copied().unwrap_or_default();
-            self.rows.remove(next);
+            self.rows.remove(next)?;
             self.rows.put(&key, &BlockRow { owner: RecordingId(id), ..row });
             self.rows.put(&evicted_key, &());
         }
@@ -257,7 +259,7 @@ impl ApplyContext<'_, '_> {
         if row.owner == owner || !self.rows.has(&evicted_key)? {
             return Ok(());
         }
-        self.rows.remove(evicted_key.0);
+        self.rows.remove(evicted_key.0)?;
         if self.rows.has(&Key::evicted(self.group, row.owner))? {
             self.rows.put(&Key::evicted_owner(self.group, hash, row.owner), &());
             self.rows.put(&key, &BlockRow { owner, ..row });
@@ -379,7 +381,7 @@ mod tests {
             for owner in 0..4 {
                 apply(&catalog, 100, Command::DropOwner { owner: RecordingId([owner; 16]), until: 100 }, b"");
             }
-            let (rows, _) = catalog.range(&[], &[0xff; 8], 100).unwrap();
+            let (rows, _) = catalog.stored_range(&[], &[0xff; 8], 100).unwrap();
             assert_eq!(rows.len(), 1, "seed {seed}: only the level row should remain: {rows:?}");
             assert_eq!(catalog.live_objects(), BTreeSet::new());
         }

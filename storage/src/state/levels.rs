@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::state::catalog::Catalog;
 
 /// The highest feature level that this release supports.
-pub const LEVEL: u32 = 3;
+pub const LEVEL: u32 = 4;
 /// The feature level that adds packs of blocks.
 pub const PACKS: u32 = 1;
 /// The feature level that allows changing the labels of a recording.
@@ -25,6 +25,8 @@ pub const LABELS: u32 = 1;
 pub const ARCHIVE: u32 = 2;
 /// The feature level that allows a writer to resume its truncated recording.
 pub const RESUME: u32 = 3;
+/// The feature level that adds cold rows, the index of recordings, and detached recordings.
+pub const COLD_ROWS: u32 = 4;
 
 /// Returns the highest feature level of any group on this replica.
 pub(crate) fn highest_level(catalog: &Catalog, groups: u32) -> Result<u32, Error> {

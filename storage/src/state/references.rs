@@ -7,6 +7,7 @@ use crate::error::Error;
 use crate::state::apply::{ApplyContext, CommandOutcome, InjectedFault, Refusal, refused};
 use crate::state::schema::{BlockRow, HINTS_MAX, Hint, Key, OWNED_BLOCKS, OWNED_PACKS, is_owner_page_full};
 use heddle_proto::{Hash, RecordingId};
+use std::collections::HashSet;
 
 impl ApplyContext<'_, '_> {
     /// Adds `owner` to the owners of a block or pack. Returns false if it already was an owner.
@@ -172,17 +173,52 @@ impl ApplyContext<'_, '_> {
             for (page, hashes) in self.rows.scan(Key::span_of(self.group, kind, &owner.0))? {
                 for hash in hashes.chunks_exact(32) {
                     let hash = Hash(hash.try_into().expect("chunks of 32"));
-                    if self.remove_owner(hash, owner)? && kind == OWNED_PACKS {
-                        self.drop_hints(hash)?;
-                        self.drop_archived(hash)?;
+                    match kind {
+                        OWNED_PACKS => self.release_pack(hash, owner)?,
+                        _ => drop(self.remove_owner(hash, owner)?),
                     }
                 }
-                self.rows.remove(page);
+                self.rows.remove(page)?;
             }
         }
-        self.rows.remove(Key::last_use(self.group, owner).0);
-        self.rows.remove(Key::evicted(self.group, owner).0);
+        self.rows.remove(Key::last_use(self.group, owner).0)?;
+        self.rows.remove(Key::evicted(self.group, owner).0)?;
         Ok(CommandOutcome::Done)
+    }
+
+    /// Drops a detached owner's references to some of its packs. The owner leaves no row if it has no other packs.
+    pub(crate) fn detach_packs(
+        &mut self,
+        owner: RecordingId,
+        until: u64,
+        packs: Vec<Hash>,
+    ) -> Result<CommandOutcome, Error> {
+        let mark = Key::evicted(self.group, owner);
+        if !self.rows.has(&mark)? || self.is_used_after(owner, until)? {
+            return refused(Refusal::Changed);
+        }
+        let packs = HashSet::<Hash>::from_iter(packs);
+        let (dropped, kept): (Vec<Hash>, _) =
+            self.packs_of(owner)?.into_iter().partition(|pack| packs.contains(pack));
+        dropped.into_iter().try_for_each(|pack| self.release_pack(pack, owner))?;
+        self.drop_rows_of(owner, &[OWNED_PACKS])?;
+        self.add_to_owner_list(OWNED_PACKS, owner, &kept)?;
+        if kept.is_empty() {
+            self.rows.remove(mark.0)?;
+            if self.rows.first(Key::span_of(self.group, OWNED_BLOCKS, &owner.0))?.is_none() {
+                self.rows.remove(Key::last_use(self.group, owner).0)?;
+            }
+        }
+        Ok(CommandOutcome::Done)
+    }
+
+    /// Removes `owner` from the owners of a pack, and deletes the pack if it was the last.
+    fn release_pack(&mut self, pack: Hash, owner: RecordingId) -> Result<(), Error> {
+        if self.remove_owner(pack, owner)? {
+            self.drop_hints(pack)?;
+            self.drop_archived(pack)?;
+        }
+        Ok(())
     }
 
     /// Removes the hints that point at a deleted pack.
@@ -192,10 +228,10 @@ impl ApplyContext<'_, '_> {
             let hint = Key::hint(self.group, *hint);
             // The hint may have been reassigned to a newer pack.
             if self.rows.get_raw(&hint.0)?.is_some_and(|named| named == pack.0) {
-                self.rows.remove(hint.0);
+                self.rows.remove(hint.0)?;
             }
         }
-        self.rows.remove(key.0);
+        self.rows.remove(key.0)?;
         Ok(())
     }
 
@@ -205,8 +241,8 @@ impl ApplyContext<'_, '_> {
         let Some(row) = self.rows.get::<BlockRow>(&key)? else { return Ok(false) };
         let is_first = row.owner == owner;
         if !is_first {
-            self.rows.remove(Key::owner(self.group, hash, owner).0);
-            self.rows.remove(Key::evicted_owner(self.group, hash, owner).0);
+            self.rows.remove(Key::owner(self.group, hash, owner).0)?;
+            self.rows.remove(Key::evicted_owner(self.group, hash, owner).0)?;
             if self.injected_fault != InjectedFault::ReferenceDroppedEarly {
                 return Ok(false);
             }
@@ -214,14 +250,14 @@ impl ApplyContext<'_, '_> {
         match self.next_owner(hash)? {
             Some((next, id)) if self.injected_fault != InjectedFault::ReferenceDroppedEarly => {
                 self.rows.put(&key, &BlockRow { owner: id, ..row });
-                self.rows.remove(next);
+                self.rows.remove(next)?;
                 // If all remaining owners are evicted, the pack can be evicted too.
                 self.evict_pack_if_unneeded(hash)?;
                 Ok(false)
             }
             _ => {
                 self.rows.release(row.at);
-                self.rows.remove(key.0);
+                self.rows.remove(key.0)?;
                 Ok(true)
             }
         }
@@ -334,7 +370,7 @@ mod tests {
         assert_eq!(found(), [Some(first), None, None]);
         assert!(catalog.owns(1, first, other).unwrap() && !catalog.owns(1, second, ID).unwrap());
         assert_eq!(apply(&catalog, 1, 14, drop_owner(other), b""), CommandOutcome::Done);
-        let (rows, _) = catalog.range(&[], &[0xff; 8], 100).unwrap();
+        let (rows, _) = catalog.stored_range(&[], &[0xff; 8], 100).unwrap();
         assert_eq!(rows.len(), 1, "only the level row should remain: {rows:?}");
     }
 

@@ -37,9 +37,7 @@ impl ApplyContext<'_, '_> {
         }
         // Drop the previously staged chunks only after all checks, because a refusal must change nothing.
         if is_restart {
-            for (key, page) in self.rows.scan(Key::span_of(self.group, b'w', &id.0))? {
-                self.rows.drop_row(key, &page)?;
-            }
+            self.drop_rows_of(id, b"w")?;
         }
         self.push_chunk(b'w', id, &mut new, &header, chunk_id)?;
         let events = new.events;
@@ -81,14 +79,10 @@ impl ApplyContext<'_, '_> {
             return refused(Refusal::Conflict("some of the rewritten chunks are missing".into()));
         }
         // Drop the archived pages (`g`) too, because they describe the old chunks.
-        for kind in [b'c', b'g'] {
-            for (key, page) in self.rows.scan(Key::span_of(self.group, kind, &id.0))? {
-                self.rows.drop_row(key, &page)?;
-            }
-        }
+        self.drop_rows_of(id, b"cg")?;
         for (key, page) in waiting {
             let first = chunks_of(&page).next().map_or(0, |chunk| chunk.first_event);
-            self.rows.remove(key);
+            self.rows.remove(key)?;
             self.rows.put_raw(Key::page(self.group, b'c', id, first).0, page);
         }
         row.rewritten_from = old;

@@ -26,6 +26,13 @@
 //!   z recording                                       ArchivedRow
 //!   j owner                                           present if the owner is evicted
 //!   u hash owner                                      an additional owner that is evicted
+//! from level 4:
+//!   t kind first-key                                  TableRow: a table of cold rows of that kind
+//!   I recording                                       IndexRow
+//!   T term position                                   present if the recording at the position has the term
+//!   X                                                 present once the index has all of the group's recordings
+//!   D recording page                                  the archive objects of a detached recording
+//!   O object                                          the number of detached recordings that need the object
 //! only in group 0:
 //!   m key                                             Location of a metadata value
 //!   e                                                 the coordinator's epoch
@@ -50,7 +57,7 @@ pub const NO_GROUP: u32 = 0xffff;
 /// The size of one encoded [`ChunkRow`], in bytes.
 const CHUNK_BYTES: usize = 80;
 /// The maximum number of chunks in a page.
-const PAGE_CHUNKS: usize = 50;
+pub const PAGE_CHUNKS: usize = 50;
 /// A page of chunk rows is full once the chunks that it lists total this many bytes. The last chunk may take
 /// the total above this size.
 const PAGE_BYTES: u64 = 4 << 20;
@@ -65,6 +72,20 @@ pub const HINTS_MAX: usize = 256;
 pub const OWNED_BLOCKS: u8 = b'q';
 /// The key kind of the pages that list an owner's packs.
 pub const OWNED_PACKS: u8 = b'd';
+
+/// The kinds of rows that may be cold. They are all the kinds that a detached recording has.
+pub const COLD_KINDS: [u8; 10] = *b"DIOTlmprsz";
+/// The value of a hot row that marks a cold row as removed. No value of a cold kind has this encoding.
+pub const TOMBSTONE: &[u8] = &[0xff; 12];
+
+/// A table of cold rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableRow {
+    /// The table's location.
+    pub at: Location,
+    /// The index of the entry that wrote the table.
+    pub written_at: u64,
+}
 
 /// The lifecycle state of a recording.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -180,6 +201,19 @@ pub struct ArchivedRow {
     pub bytes: u64,
     /// Whether the recording is evicted, so that its data is read from the archive.
     pub is_evicted: bool,
+}
+
+/// The entry that a replica has read in order to detach a recording.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckedEntry {
+    /// The description of the entry.
+    pub archived: ArchivedRow,
+    /// The id of the last chunk of its log.
+    pub last_chunk: Hash,
+    /// The objects that it refers to.
+    pub objects: Vec<u64>,
+    /// The index of the Raft entry that last changed the recording, if the archive's entry was current then.
+    pub current_at: Option<u64>,
 }
 
 /// The location and the event range of one chunk.
@@ -371,6 +405,34 @@ impl Key {
     pub fn member(id: u64) -> Key {
         Key::new(0, b'n', &[&id.to_be_bytes()])
     }
+    /// Returns the key of the [`TableRow`] of the table that starts at the key `start`.
+    pub fn table(start: &[u8]) -> Key {
+        Key::new(Key::group_of(start), b't', &[start.get(2..).unwrap_or_default()])
+    }
+    /// Reverses [`Key::table`].
+    pub fn start_of_table(key: &[u8]) -> Vec<u8> {
+        [&key[..2], Key::rest(key)].concat()
+    }
+    /// Returns the key of a recording's row in the index.
+    pub fn indexed(group: u32, id: RecordingId) -> Key {
+        Key::new(group, b'I', &[&id.0])
+    }
+    /// Returns the key that lists a recording under a term of the index.
+    pub fn term(group: u32, term: &[u8], position: &[u8]) -> Key {
+        Key::new(group, b'T', &[term, position])
+    }
+    /// Returns the key that exists once the index has all of a group's recordings.
+    pub fn index_complete(group: u32) -> Key {
+        Key::new(group, b'X', &[])
+    }
+    /// Returns the key of a page of a detached recording's objects.
+    pub fn detached(group: u32, id: RecordingId, page: u32) -> Key {
+        Key::new(group, b'D', &[&id.0, &page.to_be_bytes()])
+    }
+    /// Returns the key that counts the detached recordings that need an archive object.
+    pub fn object(group: u32, object: u64) -> Key {
+        Key::new(group, b'O', &[&object.to_be_bytes()])
+    }
     /// Returns the key of the schema version.
     pub fn version() -> Key {
         Key::new(NO_GROUP, b'v', &[])
@@ -417,6 +479,11 @@ impl Key {
         key.get(2) == Some(&b'r')
     }
 
+    /// Returns whether the row with this key may be in a table. In a data shard, only attached recordings have `l` rows.
+    pub fn may_be_cold(key: &[u8]) -> bool {
+        key.get(2).is_some_and(|kind| COLD_KINDS.contains(kind) && (*kind != b'l' || Key::group_of(key) == 0))
+    }
+
     /// Returns the recording id that follows the key's group and kind.
     pub fn id_of(key: &[u8]) -> RecordingId {
         Key::rest(key).get(..16).and_then(|id| RecordingId::from_slice(id).ok()).unwrap_or_default()
@@ -439,11 +506,13 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 
 /// The kinds of rows that contain a [`Location`]. Scanning only these kinds is much faster, because most rows
 /// are hints, which contain no location.
-pub const KINDS_WITH_LOCATIONS: [u8; 7] = *b"bcgmrwy";
+pub const KINDS_WITH_LOCATIONS: [u8; 8] = *b"bcgmrtwy";
 
-/// Returns the locations that a row points at, in the journal or in the archive.
+/// Returns the locations that a row points at, in the journal, in a table or in the archive.
 pub fn locations(key: &[u8], value: &[u8]) -> Result<Vec<Location>, Error> {
     Ok(match key.get(2).filter(|kind| KINDS_WITH_LOCATIONS.contains(kind)) {
+        _ if value == TOMBSTONE => vec![],
+        Some(b't') => vec![decode::<TableRow>(key, value)?.at],
         Some(b'r') => {
             let row = decode::<RecordingRow>(key, value)?;
             if row.state == RecordingState::Deleted { vec![] } else { vec![row.manifest] }
@@ -458,7 +527,7 @@ pub fn locations(key: &[u8], value: &[u8]) -> Result<Vec<Location>, Error> {
 /// Returns the journal locations that a row points at.
 pub fn journal_locations(key: &[u8], value: &[u8]) -> Result<Vec<Location>, Error> {
     let mut all = locations(key, value)?;
-    all.retain(|at| at.object().is_none());
+    all.retain(Location::is_in_journal);
     Ok(all)
 }
 
@@ -468,8 +537,13 @@ pub fn relocated(
     value: &[u8],
     mut relocate: impl FnMut(Location) -> Location,
 ) -> Result<Vec<u8>, Error> {
-    let mut relocate = |at: Location| if at.object().is_some() { at } else { relocate(at) };
+    let mut relocate = |at: Location| if at.is_in_journal() { relocate(at) } else { at };
     Ok(match key.get(2) {
+        _ if value == TOMBSTONE => value.to_vec(),
+        Some(b't') => {
+            let row = decode::<TableRow>(key, value)?;
+            encode_relocated(key, &TableRow { at: relocate(row.at), ..row })?
+        }
         Some(b'r') => {
             let mut row = decode::<RecordingRow>(key, value)?;
             if row.state != RecordingState::Deleted {

@@ -15,9 +15,11 @@ use heddle_storage::state::checkpoint::{checkpoint_frames, decode_rows};
 use heddle_storage::state::command::{self, Command, Proposal};
 use heddle_storage::state::rows::MemRows;
 use heddle_storage::state::schema::{
-    self, BlockRow, Chain, ChunkRow, DesiredState, GroupRow, MemberRow, RecordingRow, RecordingState,
-    VALUE_BYTES_MAX, chunks_of, is_owner_page_full, is_page_full, locations, relocated,
+    self, ArchivedRow, BlockRow, Chain, CheckedEntry, ChunkRow, DesiredState, GroupRow, MemberRow,
+    RecordingRow, RecordingState, VALUE_BYTES_MAX, chunks_of, is_owner_page_full, is_page_full, locations,
+    relocated,
 };
+use heddle_storage::state::table::{self, ColdRow};
 use prost::Message as _;
 use raft::eraftpb::{self, Message, MessageType};
 use std::io::IoSlice;
@@ -130,6 +132,7 @@ pub(super) fn check_commands(bytes: &[u8]) -> bool {
     let mut rows = catalog.begin();
     let entry_at = Location { segment: 1, offset: 4096, bytes: bytes.len() as u32, crc: 0 };
     for (proposal, bulk_from) in decoded {
+        let is_merge = matches!(proposal.command, Command::Merge { .. });
         let bulk = proposal.bulk.clone();
         let fault = InjectedFault::None;
         let entry = ApplyContext {
@@ -142,6 +145,10 @@ pub(super) fn check_commands(bytes: &[u8]) -> bool {
             injected_fault: fault,
         };
         entry.apply(proposal).expect("applying a committed command must not fail");
+        // Later commands would read the merge's tables from a journal, which this check lacks.
+        if is_merge {
+            break;
+        }
     }
     true
 }
@@ -200,9 +207,27 @@ pub(super) fn commands_seeds() -> Vec<Vec<u8>> {
             b"",
         ),
     ];
-    let all = begin.iter().chain(&end);
-    let encoded =
-        [command::encode(&begin), command::encode(all), command::encode(&meta), command::encode(&packs)];
+    let archived = ArchivedRow { generation: 1, revision: hash, unix_ms: 5, bytes: 9, is_evicted: false };
+    let entry = CheckedEntry { archived, last_chunk, objects: vec![7], current_at: Some(7) };
+    let log = vec![(7, 0, 1)];
+    let detach = [
+        one(Command::Index { recording }, b"{\"name\":\"loom\",\"labels\":{\"a\":\"b\"}}"),
+        one(Command::Archive { recording, archived, last_chunk, log: log.clone() }, b""),
+        one(Command::Evict { recording }, b""),
+        one(Command::Detach { recording, entry }, b""),
+        one(Command::DetachPacks { owner, until: 7, packs: vec![hash] }, b""),
+        one(Command::Restore { recording }, b""),
+        one(Command::RestorePage { recording, lengths: vec![chunk.bytes.len() as u32] }, &chunk.bytes),
+        one(Command::Attach { recording, changed_at: 7, log }, b""),
+    ];
+    let level = [one(Command::Level { level: 4 }, b"")];
+    let encoded = [
+        command::encode(&begin),
+        command::encode(begin.iter().chain(&end)),
+        command::encode(&meta),
+        command::encode(&packs),
+        command::encode(level.iter().chain(&begin).chain(&detach)),
+    ];
     encoded.map(|bytes| bytes.to_vec()).to_vec()
 }
 
@@ -316,6 +341,39 @@ pub(super) fn rows_seeds() -> Vec<Vec<u8>> {
     let rows = row_seeds().into_iter().map(|value| (vec![0, 1, b'r', value[0]], value));
     let frames = checkpoint_frames(1, 1, &GroupRow::default(), rows);
     vec![frames[0].data.to_vec()]
+}
+
+pub(super) fn check_table(bytes: &[u8]) -> bool {
+    let Some((prefix, rest)) = bytes.split_at_checked(table::PREFIX_BYTES) else { return false };
+    let Some(directory) = table::directory_bytes(prefix).and_then(|length| rest.get(..length as usize))
+    else {
+        return false;
+    };
+    let sealed = [&prefix[..4], &crc32c::crc32c(directory).to_le_bytes()].concat();
+    let Some(blocks) = table::decode_directory(&sealed, directory) else { return false };
+    let is_intact = |(offset, info): (u32, table::BlockInfo)| {
+        let block = bytes.get(offset as usize..)?.get(..info.bytes as usize)?;
+        let rows = table::decode_block(block)?;
+        let again = table::encode_blocks(&rows);
+        assert!(
+            again
+                .iter()
+                .flat_map(|block| table::decode_block(&block.bytes).expect("round trip failed"))
+                .eq(rows)
+        );
+        info.holds(block).then_some(())
+    };
+    Vec::from_iter(blocks.into_iter().map(is_intact)).iter().all(Option::is_some) && sealed == prefix
+}
+
+pub(super) fn table_seeds() -> Vec<Vec<u8>> {
+    let row = |(number, value): (u8, Vec<u8>)| ColdRow {
+        key: vec![0, 1, b'r', number].into(),
+        value: value.into(),
+        data: vec![number; 700].into(),
+    };
+    let rows = Vec::from_iter((0..).zip(row_seeds()).map(row));
+    [&rows[..1], &rows].map(|rows| table::encode(&table::encode_blocks(rows))).to_vec()
 }
 
 pub(super) fn check_raft(bytes: &[u8]) -> bool {

@@ -38,7 +38,7 @@ pub struct Checks {
 fn state_of(core: &Core, group: u32) -> Hash {
     let mut bytes = vec![];
     let own = Key::group(group).0;
-    let visited = core.catalog().visit(Key::span_of_group(group), |key, value| {
+    let visited = core.catalog().visit_stored(Key::span_of_group(group), |key, value| {
         if key != own {
             bytes.extend_from_slice(key);
             bytes.extend(relocated(key, value, |at| Location { segment: 0, offset: 0, ..at })?);

@@ -277,6 +277,9 @@ impl SimClient {
                         return;
                     };
                     let row = running.core.catalog().get::<RecordingRow>(&Key::recording(shard, self.id));
+                    if row.is_err() && world.may_fail_reads(index) {
+                        return;
+                    }
                     let row = row.ok().flatten().filter(|row| row.state != RecordingState::Deleted);
                     let found = row.map(|row| (progress(row.state), row.chain.events));
                     if let Some((_, events)) = found {
@@ -342,7 +345,7 @@ impl SimClient {
             CommandOutcome::Done => Response::Done,
             CommandOutcome::Refused(refusal) => match refusal {
                 Refusal::Fenced { .. } => Response::Refused(Refused::Fenced),
-                Refusal::Conflict(_) => Response::Refused(Refused::Conflict),
+                Refusal::Conflict(_) | Refusal::Changed => Response::Refused(Refused::Conflict),
                 Refusal::Gap { events } => Response::Refused(Refused::Gap { events: *events }),
                 Refusal::Sealed => Response::Refused(Refused::Sealed),
                 Refusal::NotFound => Response::Refused(Refused::NotFound),

@@ -10,10 +10,13 @@ use bit_rot::BitRot;
 use heddle_storage::error::Error;
 use heddle_storage::raft::{Envelope, Input, Output};
 use heddle_storage::state::apply::InjectedFault;
+use heddle_storage::state::levels::COLD_ROWS;
+use heddle_storage::state::merge::MergePass;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher};
+use tokio::sync::oneshot;
 
 /// The time between two Raft ticks, in simulated time units.
 const TICK: u64 = 50;
@@ -78,6 +81,8 @@ pub struct World {
     /// The ids of the permanently lost replicas.
     removed: Vec<u64>,
     rot: Option<BitRot>,
+    /// Whether leaders merge rows into tables.
+    has_cold_rows: bool,
 }
 
 impl World {
@@ -107,6 +112,7 @@ impl World {
             checks: Checks::default(),
             removed: vec![],
             rot: BitRot::for_seed(seed),
+            has_cold_rows: seed % 3 != 0,
         };
         for index in 0..3 {
             world.start(index, rng);
@@ -181,7 +187,9 @@ impl World {
 
     /// Handles a replica's fatal error. The error is a violation unless bit rot caused it.
     fn stopped(&mut self, index: usize, error: Error) {
-        if self.has_bit_rot(index) && matches!(error, Error::Corrupt { .. } | Error::Version { .. }) {
+        if self.has_bit_rot(index)
+            && matches!(error, Error::Corrupt { .. } | Error::Version { .. } | Error::DamagedTable { .. })
+        {
             self.lose(index);
         } else {
             self.violation(format!("replica {} has stopped: {error}", index + 1));
@@ -380,6 +388,10 @@ impl World {
             // marker after its last batch.
             let _ = self.replicas[index].write();
         }
+        self.repair_table(index);
+        if self.has_cold_rows && rng.gen_bool(0.1) {
+            self.propose_merges(index, rng.gen_range(0..self.groups));
+        }
         self.process_outputs(index, rng);
         // Occasionally the clock stalls or runs fast.
         let next = match rng.gen_range(0..200) {
@@ -388,6 +400,32 @@ impl World {
             _ => TICK,
         };
         self.at(next, Event::Tick(index, life));
+    }
+
+    /// Proposes the merges of a group's hot rows, if the replica leads the group.
+    fn propose_merges(&mut self, index: usize, group: u32) {
+        let Some(running) = &self.replicas[index].running else { return };
+        let catalog = running.core.catalog().clone();
+        if !running.core.groups()[group as usize].is_leader()
+            || !catalog.level(group).is_ok_and(|level| level >= COLD_ROWS)
+        {
+            return;
+        }
+        let mut pass = MergePass::new(group);
+        loop {
+            match pass.next_merge(&catalog) {
+                Ok(Some(merge)) => self.input(index, Input::Propose(group, merge, oneshot::channel().0)),
+                Ok(None) => return,
+                Err(Error::DamagedTable { .. }) if self.may_fail_reads(index) => return,
+                Err(error) => return self.violation(format!("cannot merge rows: {error}")),
+            }
+            self.count_event("merges");
+        }
+    }
+
+    /// Returns whether a replica's disk has bit rot or is failing.
+    pub(super) fn may_fail_reads(&self, index: usize) -> bool {
+        self.has_bit_rot(index) || self.replicas[index].disk.is_failing()
     }
 
     fn stop_faults(&mut self, rng: &mut ChaCha8Rng) {

@@ -254,14 +254,14 @@ const ALLOWED: [(&str, &[&str], &str); 13] = [
     (
         "LogStore",
         &["reader", "recorder", "replayer", "operator", "admin"],
-        "Get List Read GetBlocks Replicas ProbeArchive",
+        "Get GetMany List Search Read GetBlocks Replicas ProbeArchive",
     ),
     ("LogStore", &["recorder", "operator", "admin"], "Open Append Seal Adopt AddSnapshot Label Delete"),
     ("LogStore", &["recorder", "replayer", "operator", "admin"], "PinBlocks PutBlocks FindBlocks PutPack"),
     (
         "LogStore",
         &["operator", "admin"],
-        "Scrub MetaScan ListPacks ReadPacks SetArchived Shelve ArchiveObjects",
+        "Scrub MetaScan MetaGet Locate ListPacks ReadPacks SetArchived Shelve ArchiveObjects",
     ),
     ("LogStore", &["admin"], "SetMember"),
     (

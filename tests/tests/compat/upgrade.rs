@@ -4,6 +4,7 @@ use bytes::Bytes;
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_proto::{Body, Chunk, Event, Hash, RecordingId, Role, v1};
 use heddle_storage::state::levels::PACKS;
+use heddle_store::wire::TrashScope;
 use heddle_store::{Route, StoreClient};
 use heddle_tests::stores::{Stores, free_port};
 use heddle_tests::{Child, append, chunks, new_id, old_release, program, root, run, three_replicas, until};
@@ -128,6 +129,45 @@ async fn upgrade_replicas(release: &Release) {
     all.push(store(&client, 10).await);
     stores.start(2, &[]);
     check(&stores, &all).await;
+}
+
+/// The leaders index the old recordings in the background, while replicas are killed.
+#[tokio::test(flavor = "multi_thread")]
+async fn listings_are_complete_during_an_interrupted_migration() {
+    const COUNT: usize = 3000;
+    let Some(old) = old_release(V0_7_0.version) else { return };
+    let mut stores = Stores::with_program(&old, 3, &[]);
+    let client = stores.client();
+    let mut opening = tokio::task::JoinSet::new();
+    for number in 0..COUNT {
+        let client = client.clone();
+        let manifest = format!(r#"{{"name":"r{}"}}"#, number % 10);
+        opening.spawn(
+            async move { client.open(new_id(), b"writer", manifest.as_bytes(), false).await.unwrap() },
+        );
+        if opening.len() == 64 {
+            opening.join_next().await.unwrap().unwrap();
+        }
+    }
+    opening.join_all().await;
+    for id in 1..=3 {
+        stores.stop(id).await;
+        stores.start(id, &[]);
+    }
+    let count =
+        async |search| client.pages_by_age(search, TrashScope::Excluded).collect().await.unwrap().len();
+    let mut kills = 0;
+    // Without the index, the store cannot tell that these recordings are not archived.
+    while count(v1::SearchRequest { staged: true, ..Default::default() }).await > 0 {
+        assert_eq!(count(v1::SearchRequest { name: "r3".into(), ..Default::default() }).await, COUNT / 10);
+        kills += 1;
+        assert!(kills < 60, "the migration makes no progress");
+        stores.kill(kills % 3 + 1);
+        stores.start(kills % 3 + 1, &[]);
+    }
+    assert!(kills > 0);
+    assert_eq!(count(v1::SearchRequest { name: "r3".into(), ..Default::default() }).await, COUNT / 10);
+    assert_eq!(client.list().await.unwrap().len(), COUNT);
 }
 
 fn start_component(program: &Path, arguments: &[&str]) -> Child {

@@ -118,8 +118,15 @@ fn source_files_are_documented_short_and_finished() {
 }
 
 /// Methods that were added to a released service, by their Rust and gRPC names.
-const ADDED_METHODS: [(&str, &str); 3] =
-    [("probe_archive", "ProbeArchive"), ("findings", "Findings"), ("accept_findings", "AcceptFindings")];
+const ADDED_METHODS: [(&str, &str); 7] = [
+    ("search", "Search"),
+    ("get_many", "GetMany"),
+    ("locate", "Locate"),
+    ("meta_get", "MetaGet"),
+    ("probe_archive", "ProbeArchive"),
+    ("findings", "Findings"),
+    ("accept_findings", "AcceptFindings"),
+];
 
 /// Gives each of [`ADDED_METHODS`] a default body, so that existing implementations of the server traits still compile.
 /// The generator's `generate_default_stubs` cannot be used, because it removes the associated stream types.

@@ -3,6 +3,7 @@
 
 mod api;
 mod bad_network;
+mod catalog;
 mod disk;
 mod formats;
 mod import_export;

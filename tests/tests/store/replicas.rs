@@ -339,6 +339,11 @@ async fn recordings_are_filtered_on_the_server() {
     assert_eq!(find(named("odd".into())).await, sorted(every_second(0).skip(1).collect()));
     assert_eq!(find(odd(0)).await, sorted(every_second(0).skip(1).collect()));
     assert_eq!(find(state).await, []);
+    // An unreadable recording may be the newest of any name.
+    let unreadable = new_id();
+    client.open(unreadable, b"writer", b"[]", false).await.unwrap();
+    let newest_odd = v1::ListRequest { newest: 1, ..named("odd".into()) };
+    assert_eq!(find(newest_odd).await, sorted(vec![ids[18], unreadable]));
 }
 
 /// One replica leads all the shards, so their heartbeats are due at the same time.

@@ -62,6 +62,7 @@ fn no_seed_violates_an_invariant() {
         "repairs",
         "replicas replaced",
         "packs",
+        "merges",
         "links cut in one direction",
         "wiped disks",
         "foundings",

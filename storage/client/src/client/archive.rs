@@ -1,6 +1,8 @@
 //! Requests about the archive: the locations of archived packs, and the eviction of data from the replicas.
 
+use super::search::if_supported;
 use super::{Client, Route, StoreClient, StoreError};
+use crate::wire::DETACHED_KEY;
 use bytes::Bytes;
 use heddle_link::boxed;
 use heddle_proto::{Hash, RecordingId, v1};
@@ -51,6 +53,18 @@ impl StoreClient {
             has_blocks |= reply.has_blocks;
         }
         Ok((packs, has_blocks))
+    }
+
+    /// Returns the catalog's own rows for a recording's data. This works without the archive.
+    #[boxed]
+    pub async fn locate(&self, id: RecordingId) -> Result<v1::LocateReply, StoreError> {
+        let ask = |mut client: Client| async move {
+            if_supported(client.locate(v1::GetRequest { recording: id.to_vec().into() }).await)
+        };
+        match self.call(id, ask).await? {
+            Some(reply) => Ok(reply),
+            None => Ok(v1::LocateReply { packs: self.packs(id).await?.0, ..Default::default() }),
+        }
     }
 
     /// Reads packs of a recording in the given order, and verifies their hashes.
@@ -135,7 +149,10 @@ impl StoreClient {
 
     #[boxed]
     async fn set_archived(&self, route: Route, request: v1::SetArchivedRequest) -> Result<(), StoreError> {
-        let set = |mut client: Client, request| async move { client.set_archived(request).await };
+        let set = |mut client: Client, mut request: tonic::Request<_>| async move {
+            request.metadata_mut().insert(DETACHED_KEY, 1.into());
+            client.set_archived(request).await
+        };
         self.write(route, request, set).await.map(drop)
     }
 
@@ -143,14 +160,18 @@ impl StoreClient {
     /// there. With `back`, copies the data back from the archive instead.
     #[boxed]
     pub async fn shelve(&self, id: RecordingId, back: bool) -> Result<(), StoreError> {
+        self.in_all_shards(|store, shard| async move { store.shelve_in(shard, id, back).await })
+            .await
+            .map(drop)
+    }
+
+    /// Like [`StoreClient::shelve`], but only for the data in one shard.
+    #[boxed]
+    pub async fn shelve_in(&self, shard: u32, id: RecordingId, back: bool) -> Result<(), StoreError> {
+        let request = v1::ShelveRequest { recording: id.to_vec().into(), shard, back };
+        let shelve = |mut client: Client, request| async move { client.shelve(request).await };
         // Transferring the data can take a long time.
-        let store = self.with_retry_timeout(EVICTION_TIMEOUT);
-        let shelve = |store: StoreClient, shard| async move {
-            let request = v1::ShelveRequest { recording: id.to_vec().into(), shard, back };
-            let shelve = |mut client: Client, request| async move { client.shelve(request).await };
-            store.write(Route::Shard(shard), request, shelve).await
-        };
-        store.in_all_shards(shelve).await.map(drop)
+        self.with_retry_timeout(EVICTION_TIMEOUT).write(Route::Shard(shard), request, shelve).await.map(drop)
     }
 
     /// Asks the replica at `address` to test its access to the archive. Returns `None` if the replica is not running,
@@ -162,17 +183,11 @@ impl StoreClient {
         request: v1::ProbeArchiveRequest,
         timeout: Duration,
     ) -> Result<Option<v1::ProbeArchiveReply>, StoreError> {
-        match tokio::time::timeout(timeout, self.at(address)?.probe_archive(request)).await {
-            Ok(Ok(reply)) => Ok(Some(reply.into_inner())),
+        match tokio::time::timeout(timeout, self.at(address)?.probe_archive(request)).await.map(if_supported)
+        {
+            Ok(Ok(reply)) => Ok(reply.into_inner()),
             Ok(Err(status)) => match StoreError::from(status) {
                 StoreError::Unavailable(_) => Ok(None),
-                // Release 0.5.0 does not have this method, and refuses it with one of these two permission
-                // errors.
-                StoreError::Denied(why)
-                    if why.contains("the role part") || why.contains("of all recordings") =>
-                {
-                    Ok(None)
-                }
                 error => Err(error),
             },
             Err(_) => Ok(Some(v1::ProbeArchiveReply {

@@ -5,6 +5,7 @@ use crate::journal::disk::Directory;
 use crate::journal::{FrameKind, Journal, JournalConfig};
 use crate::raft::log::FIRST;
 use crate::state::rows::MemRows;
+use raft::eraftpb::EntryType;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfState, HardState};
 use std::path::Path;
 use std::sync::Arc;

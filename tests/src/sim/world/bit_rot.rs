@@ -12,7 +12,7 @@ use bytes::Bytes;
 use heddle_storage::error::Error;
 use heddle_storage::journal::{FRAME_BYTES, FrameKind, Location};
 use heddle_storage::repair::reader;
-use heddle_storage::state::schema::locations;
+use heddle_storage::state::schema::journal_locations;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeMap;
@@ -114,8 +114,8 @@ impl World {
         let Some(running) = &self.replicas[index].running else { return };
         let segments = running.writer.journal.segments();
         let mut damaged = vec![];
-        let visited = running.core.catalog().visit((vec![], vec![0xff; 8]), |key, value| {
-            let rotten = locations(key, value)?.into_iter().filter(|at| segments.read(*at).is_err());
+        let visited = running.core.catalog().visit_stored((vec![], vec![0xff; 8]), |key, value| {
+            let rotten = journal_locations(key, value)?.into_iter().filter(|at| segments.read(*at).is_err());
             damaged.extend(rotten.map(|at| (key.to_vec(), at)));
             Ok(())
         });
@@ -124,6 +124,17 @@ impl World {
         }
         for (key, at) in damaged {
             self.repair(index, &key, at);
+        }
+    }
+
+    /// Repairs the table that a replica has last found corrupt.
+    pub(super) fn repair_table(&mut self, index: usize) {
+        let damaged = self.replicas[index]
+            .running
+            .as_ref()
+            .and_then(|running| running.core.catalog().take_damaged_table());
+        if damaged.is_some_and(|(key, at)| self.read(index, &key, at).is_ok()) {
+            self.count_event("tables repaired");
         }
     }
 
