@@ -6,15 +6,15 @@ use crate::qemu::install::builds::QemuBuild;
 use anyhow::Result;
 use heddle_archive::backup::{Backup, BackupResult};
 use heddle_archive::sweep::{GRACE_PERIOD, KeepDeleted, Options, SweepReport};
-use heddle_archive::{Archive, Catalog, Warn, ended, results};
+use heddle_archive::{Archive, Catalog, Warn, results};
 use heddle_link::clock::unix_ms;
 use heddle_proto::archive::{LAST_BACKUP_NOTE, was_resumed};
 use heddle_proto::finding::escape_controls;
 use heddle_proto::view::BackupView;
 use heddle_proto::wire::RecordingState;
-use heddle_proto::wire::notes::ENDED;
 use heddle_proto::{Manifest, RecordingId, v1};
 use heddle_store::StoreError;
+use heddle_store::wire::TrashScope;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
@@ -83,12 +83,10 @@ impl BackupRun<'_> {
         results::import_forgotten(catalog, archive, self.warn).await?;
         // Read the results before listing the recordings. Each result then belongs to a recording that is in the
         // list, unless the recording was deleted.
-        let mut notes = results::read_from_cluster(catalog).await?;
-        let ended = ended::rows(&catalog.store).await?;
-        notes.extend(ended.into_iter().map(|row| (format!("{ENDED}{}", row.key), row.value.to_vec())));
-        self.store_emulators(find_qemu).await?;
-        let mut totals = self.add_all(&mut backup, progress).await?;
-        results::save(catalog, archive, notes).await?;
+        let notes = results::Staged::read(catalog, archive, true).await?;
+        let total = self.store_emulators(find_qemu).await?;
+        let mut totals = self.add_all(&mut backup, total, progress).await?;
+        notes.commit(catalog).await?;
 
         let removes_unreferenced = self.removes_unreferenced;
         let options = Options { grace_period: GRACE_PERIOD, removes_unreferenced, is_dry_run: false };
@@ -142,78 +140,99 @@ impl BackupRun<'_> {
     }
 
     /// Uploads to the cluster each QEMU binary that made a recording and is installed on this machine, so that the
-    /// backup includes those binaries.
-    async fn store_emulators(&self, find_qemu: impl AsyncFn(&str) -> Option<QemuBuild>) -> Result<()> {
+    /// backup includes those binaries. Returns the total of [`BackupProgress`].
+    async fn store_emulators(&self, find_qemu: impl AsyncFn(&str) -> Option<QemuBuild>) -> Result<u64> {
         let store = &self.catalog.store;
         let mut known = BTreeSet::new();
-        for row in store.list_with_trash().await? {
-            // Skip a recording with an invalid manifest here, because `add_all` reports the error later.
-            let Ok(manifest) = Manifest::decode(&row.manifest) else { continue };
-            if manifest.qemu().is_some()
-                && !manifest.is_stored_emulator()
-                && known.insert(manifest.build.clone())
-            {
-                let build = find_qemu(&manifest.build).await;
-                if let Err(error) = store_emulator(store, build.as_slice(), &manifest).await {
-                    (self.warn)(&format!("{} is not in the backup: {error:#}", manifest.build));
+        let mut total = 0;
+        let mut pages = store.pages_by_id(Default::default(), TrashScope::Included);
+        while let Some(rows) = pages.next_page().await? {
+            for row in rows {
+                total += if row.state == RecordingState::Recording { 0 } else { size(&row) };
+                // Skip a recording with an invalid manifest here, because `add_all` reports the error later.
+                let Ok(manifest) = Manifest::decode(&row.manifest) else { continue };
+                if manifest.qemu().is_some()
+                    && !manifest.is_stored_emulator()
+                    && known.insert(manifest.build.clone())
+                {
+                    let build = find_qemu(&manifest.build).await;
+                    if let Err(error) = store_emulator(store, build.as_slice(), &manifest).await {
+                        (self.warn)(&format!("{} is not in the backup: {error:#}", manifest.build));
+                    }
                 }
             }
         }
-        Ok(())
+        Ok(total)
     }
 
     /// Backs up every recording that has ended. A recording that fails is reported and does not stop the others.
     async fn add_all(
         &self,
         backup: &mut Backup<'_>,
+        total: u64,
         mut progress: impl FnMut(BackupProgress),
     ) -> Result<Totals> {
         let store = &self.catalog.store;
-        let mut totals = Totals::default();
-        let mut rows = store.list_with_trash().await?;
         let blocks = BlockCache::new(store.clone());
-        rows.retain(|row| row.state != RecordingState::Recording);
-        let size = |row: &v1::RecordingRow| row.bytes_stored.max(1);
-        let mut done = BackupProgress { position: 0, total: rows.iter().map(size).sum(), bytes_written: 0 };
+        let mut totals = Totals::default();
+        let mut done = BackupProgress { position: 0, total, bytes_written: 0 };
         progress(done);
-        for row in &rows {
-            let id = RecordingId::from_slice(&row.recording)?;
-            let add = async {
-                if !backup.has(row) {
-                    pack_loose_blocks(store, &blocks, row, Manifest::decode(&row.manifest)?).await?;
+        let mut pages = store.pages_by_id(Default::default(), TrashScope::Included);
+        while let Some(mut rows) = pages.next_page().await? {
+            rows.retain(|row| row.state != RecordingState::Recording);
+            let unchanged = backup.unchanged(&rows).await?;
+            for row in &rows {
+                match unchanged.contains(&RecordingId::from_slice(&row.recording)?) {
+                    true => totals.recordings += 1,
+                    false => self.add_one(backup, &blocks, row, &mut totals).await?,
                 }
-                backup.add(row).await
-            };
-            match add.await {
-                Ok(BackupResult { bytes, is_repaired }) => {
-                    totals.recordings += 1;
-                    totals.bytes += bytes;
-                    totals.new += u64::from(bytes > 0);
-                    totals.repaired += u64::from(is_repaired);
-                }
-                Err(error) => match store.get(id).await {
-                    // The recording was deleted in the meantime.
-                    Err(StoreError::NotFound(_)) => {}
-                    // Like any recording that had not ended when this backup began, it is left to the next one.
-                    Ok(now) if was_resumed(row, &now) => {}
-                    Err(outage @ StoreError::Unavailable(_)) => return Err(outage.into()),
-                    _ => {
-                        backup.ensure_usable().await?;
-                        let name = Manifest::decode(&row.manifest)
-                            .map(|manifest| escape_controls(&manifest.name))
-                            .unwrap_or_default();
-                        self.add_failure(
-                            &mut totals,
-                            format!("{name} ({}) is not backed up: {error:#}", id.short()),
-                        );
-                    }
-                },
+                done.position += size(row);
+                done.total = done.total.max(done.position);
+                done.bytes_written = totals.bytes;
+                progress(done);
             }
-            done.position += size(row);
-            done.bytes_written = totals.bytes;
-            progress(done);
         }
         Ok(totals)
+    }
+
+    async fn add_one(
+        &self,
+        backup: &mut Backup<'_>,
+        blocks: &BlockCache,
+        row: &v1::RecordingRow,
+        totals: &mut Totals,
+    ) -> Result<()> {
+        let store = &self.catalog.store;
+        let id = RecordingId::from_slice(&row.recording)?;
+        let add = async {
+            if !backup.has(row) {
+                pack_loose_blocks(store, blocks, row, Manifest::decode(&row.manifest)?).await?;
+            }
+            backup.add(row).await
+        };
+        match add.await {
+            Ok(BackupResult { bytes, is_repaired }) => {
+                totals.recordings += 1;
+                totals.bytes += bytes;
+                totals.new += u64::from(bytes > 0);
+                totals.repaired += u64::from(is_repaired);
+            }
+            Err(error) => match store.get(id).await {
+                // The recording was deleted in the meantime.
+                Err(StoreError::NotFound(_)) => {}
+                // Like any recording that had not ended when this backup began, it is left to the next one.
+                Ok(now) if was_resumed(row, &now) => {}
+                Err(outage @ StoreError::Unavailable(_)) => return Err(outage.into()),
+                _ => {
+                    backup.ensure_usable().await?;
+                    let name =
+                        Manifest::decode(&row.manifest).map(|manifest| escape_controls(&manifest.name));
+                    let name = name.unwrap_or_default();
+                    self.add_failure(totals, format!("{name} ({}) is not backed up: {error:#}", id.short()));
+                }
+            },
+        }
+        Ok(())
     }
 
     fn add_failure(&self, totals: &mut Totals, failure: String) {
@@ -221,4 +240,9 @@ impl BackupRun<'_> {
         totals.failed += 1;
         totals.first_failure.get_or_insert(failure);
     }
+}
+
+/// Returns a recording's share of a backup's progress.
+fn size(row: &v1::RecordingRow) -> u64 {
+    row.bytes_stored.max(1)
 }

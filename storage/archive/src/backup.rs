@@ -3,22 +3,30 @@
 pub mod destination;
 
 use crate::backup_runs::{Runs, label_difference, lost_labels};
-use crate::catalog::Catalog;
+use crate::bucket::Bucket;
+use crate::catalog::{Catalog, NOTE_ROWS};
 use crate::deletion_log::DeletionLog;
+use crate::entries::{self, ListedEntry, PAGE_RECORDINGS};
 use crate::fence::Lock;
-use crate::format::{Entry, PackPart, object_number, revision_of};
+use crate::format::{Entry, PackPart, object_number, revision_of, to_pack_part};
+use crate::holds;
 use crate::names::{DATA, DENSE};
 use crate::objects::Objects;
 use crate::settings::Archive;
 use crate::source::Source;
 use crate::sweep::{KeepDeleted, Options, Sweep, SweepReport, Target};
-use crate::write::{build_entry, own_entry, to_pack_part};
-use crate::{entries, holds};
+use crate::write::{build_entry, own_entry};
 use anyhow::{Result, ensure};
 use heddle_link::clock::unix_ms;
-use heddle_proto::archive::was_resumed;
+use heddle_proto::archive::{DELETED_NOTES, was_resumed};
 use heddle_proto::{Hash, RecordingId, v1};
-use std::collections::{HashMap, HashSet};
+use lru::LruCache;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::num::NonZeroUsize;
+
+/// The number of packs whose locations a backup remembers. If it has forgotten a pack that a new recording shares, it
+/// stores a second copy. Packs that many recordings share are the last to be forgotten.
+const PACKS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 19).expect("the capacity is not zero");
 
 /// An open backup, which is updated one recording at a time.
 pub struct Backup<'a> {
@@ -26,11 +34,10 @@ pub struct Backup<'a> {
     archive: &'a Archive,
     lock: Lock<'a>,
     runs: Runs,
-    /// The generation of each recording's newest entry, even if that entry is damaged.
-    generations: HashMap<RecordingId, u64>,
-    copies: HashMap<RecordingId, RecordingCopy>,
-    /// The packs in the backup that passed the checks.
-    packs: HashMap<Hash, PackPart>,
+    /// The copies that the backup had when it was opened, sorted by recording.
+    copies: Vec<RecordingCopy>,
+    /// Packs in the backup that passed the checks.
+    packs: LruCache<Hash, PackPart>,
     /// The damage of each recording that has not been repaired: the first fault of its entry or log, and of each
     /// object with its packs.
     damage: HashMap<RecordingId, Vec<String>>,
@@ -38,10 +45,29 @@ pub struct Backup<'a> {
 
 /// The backup's copy of a recording.
 struct RecordingCopy {
-    entry: Entry,
+    /// The newest entry, which may be damaged.
+    listed: ListedEntry,
+    /// The entry's fields, unless it is damaged.
+    summary: Option<Summary>,
+}
+
+#[derive(Clone, Copy)]
+struct Summary {
+    revision: Hash,
+    archived_unix_ms: u64,
+    is_held: bool,
     has_intact_log: bool,
     /// Whether this cluster wrote the entry, and the deletion log does not list it.
     is_ours: bool,
+}
+
+/// Checks the data that entries refer to.
+struct Checker<'a> {
+    bucket: &'a Bucket,
+    lengths: HashMap<u64, u64>,
+    /// The reader of the data, if it is verified.
+    reader: Option<Objects>,
+    damaged_packs: HashMap<PackPart, String>,
 }
 
 /// The result of backing up one recording.
@@ -60,95 +86,85 @@ impl<'a> Backup<'a> {
         let bucket = &archive.bucket;
         catalog.ensure_recordings_checked().await?;
         let lock = Lock::take(archive).await?;
-        let names = entries::newest(bucket).await?;
+        let newest = entries::list_newest(bucket).await?;
         let log = DeletionLog::read(bucket).await?;
-        let generations = names.iter().map(|name| (name.recording, name.generation)).collect();
-        let mut read = vec![];
-        let mut damage = HashMap::new();
-        entries::read(bucket, names, |name, entry| match entry {
-            Ok(entry) => {
-                let is_ours =
-                    name.owner == archive.settings.owner && !log.has_entry(&name, entry.archived_unix_ms);
-                read.push((entry, is_ours));
-            }
-            Err(error) => drop(damage.insert(name.recording, vec![error])),
-        })
-        .await?;
-        // Sort the entries by the time at which they were written, so that verification rarely has to read an
-        // object twice.
-        read.sort_by_key(|(entry, _)| entry.archived_unix_ms);
-        let copies = HashMap::new();
-        let packs = HashMap::new();
         let runs = Runs::start(catalog).await?;
-        let mut backup = Backup { catalog, archive, lock, runs, generations, copies, packs, damage };
-        backup.check(read, verifies).await?;
-        Ok(backup)
+        let mut checker = Checker::new(bucket, verifies).await?;
+        let mut packs = LruCache::unbounded();
+        packs.resize(PACKS_MAX);
+        let mut copies = Vec::with_capacity(newest.len());
+        let mut damage = HashMap::new();
+        for page in newest.chunks(PAGE_RECORDINGS) {
+            let mut read = vec![];
+            entries::read(bucket, page.iter().map(ListedEntry::name), |name, entry| match entry {
+                Ok(entry) => read.push((name, entry)),
+                Err(error) => drop(damage.insert(name.recording, vec![error])),
+            })
+            .await?;
+            // In the order in which the entries were written, verification rarely has to read an object twice.
+            read.sort_by_key(|(_, entry)| entry.archived_unix_ms);
+            let mut summaries = HashMap::new();
+            for (name, entry) in read {
+                let log_fault = checker.check_log(&entry).await?;
+                let summary = Summary {
+                    revision: entry.revision,
+                    archived_unix_ms: entry.archived_unix_ms,
+                    is_held: entry.hold().is_some(),
+                    has_intact_log: log_fault.is_none(),
+                    is_ours: name.owner == archive.settings.owner
+                        && !log.has_entry(&name, entry.archived_unix_ms),
+                };
+                summaries.insert(name.recording, summary);
+                let faults = Vec::from_iter(
+                    log_fault.into_iter().chain(checker.check_packs(&entry, &mut packs).await?),
+                );
+                damage.extend((!faults.is_empty()).then_some((name.recording, faults)));
+            }
+            copies.extend(page.iter().map(|listed| RecordingCopy {
+                listed: *listed,
+                summary: summaries.remove(&listed.recording),
+            }));
+        }
+        Ok(Backup { catalog, archive, lock, runs, copies, packs, damage })
     }
 
-    async fn check(&mut self, entries: Vec<(Entry, bool)>, verifies: bool) -> Result<()> {
-        let bucket = &self.archive.bucket;
-        let mut lengths = HashMap::new();
-        lengths.extend(bucket.list(DATA).await?.iter().map(|object| (object.name.object(), object.bytes)));
-        // Give compacted objects an unlimited length, so that they pass the length check. The offsets in
-        // entries refer to the uncompacted form, so they cannot be compared with the compacted length.
-        lengths.extend(bucket.list(DENSE).await?.iter().map(|object| (object.name.object(), u64::MAX)));
-        let check_length = |object: &str, from: u32, bytes: u32| {
-            let length = lengths.get(&object_number(object));
-            let is_there = length.is_some_and(|length| u64::from(from) + u64::from(bytes) <= *length);
-            is_there.then_some(()).ok_or_else(|| format!("object {object} is missing or truncated"))
-        };
-        let reader = Objects::new(bucket.clone());
-        let mut checked = HashMap::new();
-        for (entry, is_ours) in entries {
-            let mut log =
-                entry.log.iter().try_for_each(|part| check_length(&part.object, part.from, part.bytes));
-            if verifies
-                && log.is_ok()
-                && let Err(error) = reader.check_log(&entry).await
-            {
-                log = Err(bucket.damage(error).await?);
-            }
-            let mut faults = Vec::from_iter(log.clone().err());
-            let mut damaged_objects = HashSet::new();
-            for part in entry.packs_in_stored_order() {
-                if !checked.contains_key(part) {
-                    let mut pack = check_length(&part.object, part.from, part.bytes);
-                    if verifies
-                        && pack.is_ok()
-                        && let Err(error) = reader.pack(part).await
-                    {
-                        pack = Err(bucket.damage(error).await?);
-                    }
-                    self.packs.extend(pack.is_ok().then(|| (part.pack, part.clone())));
-                    checked.insert(part.clone(), pack);
-                }
-                if let Err(fault) = checked[part].clone()
-                    && damaged_objects.insert(part.object.clone())
-                {
-                    faults.push(fault);
-                }
-            }
-            if !faults.is_empty() {
-                self.damage.insert(entry.recording, faults);
-            }
-            self.copies
-                .insert(entry.recording, RecordingCopy { entry, has_intact_log: log.is_ok(), is_ours });
-        }
-        Ok(())
+    fn copy(&self, id: RecordingId) -> Option<&RecordingCopy> {
+        self.copies.binary_search_by_key(&id, |copy| copy.listed.recording).ok().map(|at| &self.copies[at])
     }
 
     /// Returns whether the backup has an intact copy that matches this row.
     pub fn has(&self, row: &v1::RecordingRow) -> bool {
         let id = RecordingId::from_slice(&row.recording).ok().filter(|id| !self.damage.contains_key(id));
-        id.and_then(|id| self.copies.get(&id)).is_some_and(|copy| copy.entry.revision == revision_of(row))
+        id.and_then(|id| self.copy(id)?.summary).is_some_and(|summary| summary.revision == revision_of(row))
     }
 
-    /// Backs up a recording that has ended. All its blocks must be in packs. After an error the previous copy remains.
+    /// Returns the recordings among these rows for which [`Backup::add`] is certain to do nothing.
+    pub async fn unchanged(&self, rows: &[v1::RecordingRow]) -> Result<HashSet<RecordingId>> {
+        let mut unchanged = HashSet::new();
+        for row in rows.iter().filter(|row| self.has(row)) {
+            let id = RecordingId::from_slice(&row.recording)?;
+            let is_plain =
+                |copy: Summary| copy.is_ours && !copy.is_held && self.runs.knows(id, copy.archived_unix_ms);
+            unchanged.extend(self.copy(id).and_then(|copy| copy.summary).is_some_and(is_plain).then_some(id));
+        }
+        let prefix = format!("{NOTE_ROWS}{DELETED_NOTES}");
+        let deletions = Vec::from_iter(unchanged.iter().map(|id| format!("{prefix}{id}")));
+        for deletion in self.catalog.store.meta_get(&deletions).await? {
+            unchanged.remove(&deletion.key[prefix.len()..].parse()?);
+        }
+        Ok(unchanged)
+    }
+
+    /// Backs up a recording that has ended, at most once. All its blocks must be in packs. After an error the previous copy remains.
     pub async fn add(&mut self, row: &v1::RecordingRow) -> Result<BackupResult> {
         let store = &self.catalog.store;
         let id = RecordingId::from_slice(&row.recording)?;
         let mut is_current = self.has(row);
-        if let Some(RecordingCopy { entry, is_ours, .. }) = self.copies.get(&id) {
+        let mut previous = None;
+        if let Some(RecordingCopy { listed, summary: Some(summary) }) = self.copy(id) {
+            previous = Some((entries::read_one(&self.archive.bucket, &listed.name()).await?, *summary));
+        }
+        if let Some((entry, Summary { is_ours, .. })) = &previous {
             ensure!(
                 !entry.exceeds(row),
                 "the cluster has only part of it, but the backup has the complete recording; run `heddle restore {} \
@@ -171,7 +187,7 @@ impl<'a> Backup<'a> {
             holds::reinstate(self.catalog, row, entry).await?;
             // Write an entry again if a rollback made the cluster forget it. Otherwise a later change of the labels
             // would look like a loss.
-            if *is_ours && !self.runs.knows(entry) {
+            if *is_ours && !self.runs.knows(id, entry.archived_unix_ms) {
                 is_current = false;
                 holds::undelete_if_lost(self.catalog, row, entry).await?;
                 if self.catalog.is_for_policy
@@ -203,9 +219,8 @@ impl<'a> Backup<'a> {
             bytes += u64::from(written.bytes);
             parts.push(to_pack_part(&written)?);
         }
-        let log = match self.copies.get(&id).filter(|copy| copy.has_intact_log && copy.entry.has_log_of(row))
-        {
-            Some(copy) => copy.entry.log.clone(),
+        let log = match previous.filter(|(entry, summary)| summary.has_intact_log && entry.has_log_of(row)) {
+            Some((entry, _)) => entry.log,
             None => {
                 bytes += row.bytes_stored;
                 source.copy_log(bucket, row).await?
@@ -213,12 +228,12 @@ impl<'a> Backup<'a> {
         };
         let entry = build_entry(row, read_unix_ms, parts, log)?;
         self.runs.extend(self.catalog, read_unix_ms).await;
-        let generation = self.generations.entry(id).or_default();
-        *generation += 1;
+        let generation = self.copy(id).map_or(0, |copy| copy.listed.generation) + 1;
         self.lock.ensure_held().await?;
-        bucket.create_sealed(&own_entry(self.archive, id, *generation).into(), &entry.encode()).await?;
-        self.packs.extend(entry.packs.iter().map(|part| (part.pack, part.clone())));
-        self.copies.insert(id, RecordingCopy { entry, has_intact_log: true, is_ours: true });
+        bucket.create_sealed(&own_entry(self.archive, id, generation).into(), &entry.encode()).await?;
+        for part in entry.packs {
+            self.packs.put(part.pack, part);
+        }
         let faults = self.damage.remove(&id).unwrap_or_default();
         for fault in &faults {
             tracing::warn!(recording = %id, "repaired damage in the backup {}: {fault}", self.archive.settings.url);
@@ -241,5 +256,63 @@ impl<'a> Backup<'a> {
         let sweep =
             Sweep { catalog: self.catalog, archive: self.archive, target: Target::Backup(deleted), options };
         sweep.run(Some(&self.lock)).await
+    }
+}
+
+impl Checker<'_> {
+    async fn new(bucket: &Bucket, verifies: bool) -> Result<Checker<'_>> {
+        let plain = bucket.scan(DATA, |object| Some((object.name.object()?, object.bytes))).await?;
+        let mut lengths = HashMap::from_iter(plain.objects);
+        // Give compacted objects an unlimited length, so that they pass the length check. The offsets in
+        // entries refer to the uncompacted form, so they cannot be compared with the compacted length.
+        lengths.extend(bucket.scan(DENSE, |object| Some((object.name.object()?, u64::MAX))).await?.objects);
+        let reader = verifies.then(|| Objects::new(bucket.clone()));
+        Ok(Checker { bucket, lengths, reader, damaged_packs: HashMap::new() })
+    }
+
+    fn check_length(&self, object: &str, from: u32, bytes: u32) -> Option<String> {
+        let length = object_number(object).and_then(|object| self.lengths.get(&object));
+        let is_there = length.is_some_and(|length| u64::from(from) + u64::from(bytes) <= *length);
+        (!is_there).then(|| format!("object {object} is missing or truncated"))
+    }
+
+    /// Returns the first fault of an entry's log.
+    async fn check_log(&self, entry: &Entry) -> Result<Option<String>> {
+        let fault = entry.log.iter().find_map(|part| self.check_length(&part.object, part.from, part.bytes));
+        if let (None, Some(reader)) = (&fault, &self.reader)
+            && let Err(error) = reader.check_log(entry).await
+        {
+            return self.bucket.damage(error).await.map(Some);
+        }
+        Ok(fault)
+    }
+
+    /// Returns the first fault of each object with an entry's packs, and adds the other packs to `intact`.
+    async fn check_packs(
+        &mut self,
+        entry: &Entry,
+        intact: &mut LruCache<Hash, PackPart>,
+    ) -> Result<Vec<String>> {
+        let mut faults = BTreeMap::new();
+        for part in entry.packs_in_stored_order() {
+            if intact.get(&part.pack) == Some(part) {
+                continue;
+            }
+            let mut fault = self.damaged_packs.get(part).cloned();
+            fault = fault.or_else(|| self.check_length(&part.object, part.from, part.bytes));
+            if let (None, Some(reader)) = (&fault, &self.reader)
+                && let Err(error) = reader.pack(part).await
+            {
+                fault = Some(self.bucket.damage(error).await?);
+            }
+            match fault {
+                None => drop(intact.put(part.pack, part.clone())),
+                Some(fault) => {
+                    self.damaged_packs.insert(part.clone(), fault.clone());
+                    faults.entry(&part.object).or_insert(fault);
+                }
+            }
+        }
+        Ok(faults.into_values().collect())
     }
 }

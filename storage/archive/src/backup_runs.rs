@@ -12,7 +12,7 @@ use heddle_link::clock::unix_ms;
 use heddle_proto::manifest::HOLD;
 use heddle_proto::recovery::{INCOMPLETE, Recovery};
 use heddle_proto::trash::TrashMark;
-use heddle_proto::v1;
+use heddle_proto::{RecordingId, v1};
 use heddle_store::placement::placement;
 use serde::{Deserialize, Serialize};
 
@@ -81,14 +81,12 @@ impl Runs {
         }
     }
 
-    /// Returns whether the cluster remembers the run that wrote an entry. Release 0.5.0 noted no runs, so an entry from
+    /// Returns whether the cluster remembers the run that wrote a recording's entry with the time `at`. Release 0.5.0 noted no runs, so an entry from
     /// before the first noted run counts as known.
-    pub(crate) fn knows(&self, entry: &Entry) -> bool {
-        let at = entry.archived_unix_ms;
+    pub(crate) fn knows(&self, recording: RecordingId, at: u64) -> bool {
         // After a recovery, the recording's shard may be further behind than the notes, which are in shard 0.
         if let Some(Recovery { newest_unix_ms: newest, at_unix_ms, .. }) = &self.recovery
-            && let Some(from) =
-                newest.get(placement(entry.recording, newest.len().max(1) as u32) as usize - 1)
+            && let Some(from) = newest.get(placement(recording, newest.len().max(1) as u32) as usize - 1)
             && (from..at_unix_ms).contains(&&at)
         {
             return false;

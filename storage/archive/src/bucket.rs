@@ -56,14 +56,31 @@ pub struct ListedObject {
 }
 
 /// The contents of a folder, sorted into Heddle's objects and other files.
-#[derive(Debug, Default)]
-pub(crate) struct Listing {
-    /// Heddle's objects, sorted by name.
-    pub objects: Vec<ListedObject>,
+pub(crate) struct Listing<T> {
+    /// The part of each of Heddle's objects that the caller keeps, in any order.
+    pub objects: Vec<T>,
     /// The temporary files of uploads that are running or were interrupted.
     pub temporary: Vec<ListedObject>,
     /// The names of files that Heddle did not create.
     pub foreign: Vec<String>,
+    keep: fn(ListedObject) -> Option<T>,
+    started: SystemTime,
+}
+
+impl<T> Listing<T> {
+    fn new(keep: fn(ListedObject) -> Option<T>) -> Listing<T> {
+        Listing { objects: vec![], temporary: vec![], foreign: vec![], keep, started: SystemTime::now() }
+    }
+
+    fn add(&mut self, item: Found) {
+        let bytes = item.bytes;
+        let age = self.started.duration_since(item.modified).unwrap_or_default();
+        match Name::parse(&item.name).filter(|_| item.is_file) {
+            Some(name @ Name::Temporary(..)) => self.temporary.push(ListedObject { name, bytes, age }),
+            Some(name) => self.objects.extend((self.keep)(ListedObject { name, bytes, age })),
+            None => self.foreign.push(item.name),
+        }
+    }
 }
 
 impl Bucket {
@@ -168,29 +185,29 @@ impl Bucket {
 
     /// Lists Heddle's objects in a folder, sorted by name.
     pub async fn list(&self, folder: &str) -> Result<Vec<ListedObject>> {
-        Ok(self.scan(folder).await?.objects)
+        let mut objects = self.scan(folder, Some).await?.objects;
+        objects.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(objects)
     }
 
-    /// Lists everything in a folder.
-    pub(crate) async fn scan(&self, folder: &str) -> Result<Listing> {
+    /// Lists everything in a folder. The folder may have millions of objects, so `keep` reduces each as it arrives.
+    pub(crate) async fn scan<T: Send + 'static>(
+        &self,
+        folder: &str,
+        keep: fn(ListedObject) -> Option<T>,
+    ) -> Result<Listing<T>> {
         let key = folder.to_string();
-        let found = match &self.backend {
-            Backend::Directory(directory) => blocking(directory, move |dir| dir.list(&key)).await,
-            Backend::Service(service) => service.list(&key).await,
-        };
-        let mut listing = Listing::default();
-        let now = SystemTime::now();
-        for item in found.with_context(|| format!("cannot list the folder {folder}/"))? {
-            let bytes = item.bytes;
-            let age = now.duration_since(item.modified).unwrap_or_default();
-            match Name::parse(&item.name).filter(|_| item.is_file) {
-                Some(name @ Name::Temporary(..)) => listing.temporary.push(ListedObject { name, bytes, age }),
-                Some(name) => listing.objects.push(ListedObject { name, bytes, age }),
-                None => listing.foreign.push(item.name),
+        let listing = match &self.backend {
+            Backend::Directory(directory) => {
+                let mut listing = Listing::new(keep);
+                blocking(directory, move |dir| {
+                    dir.list(&key, &mut |item| listing.add(item)).map(|()| listing)
+                })
+                .await
             }
-        }
-        listing.objects.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(listing)
+            Backend::Service(service) => service.list(&key, keep).await,
+        };
+        listing.with_context(|| format!("cannot list the folder {folder}/"))
     }
 
     /// Deletes an object if it exists. Only the module `delete` can construct the permit.

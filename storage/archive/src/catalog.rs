@@ -16,6 +16,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 
+/// The key prefix of the store's rows that hold the coordinator's notes.
+pub(crate) const NOTE_ROWS: &str = "note/";
+
 /// Clients for one cluster.
 #[derive(Clone)]
 pub struct Catalog {
@@ -113,6 +116,13 @@ impl Catalog {
     /// Returns all coordinator notes (key-value pairs) whose keys start with `prefix`.
     pub async fn notes(&self, prefix: &str) -> Result<Vec<v1::NoteRequest>> {
         self.retry(|| read_notes(&self.coordinator, prefix)).await
+    }
+
+    /// Returns whether the notes whose keys start with `prefix` need more than one request.
+    pub async fn has_many_notes(&self, prefix: &str) -> Result<bool> {
+        let request = v1::NotesRequest { prefix: prefix.into(), after: String::new() };
+        self.retry(|| async { Ok(self.coordinator.clone().notes(request.clone()).await?.into_inner().more) })
+            .await
     }
 
     /// Repeats an idempotent call while it fails with a transient gRPC status, for up to `retry_timeout`.

@@ -89,15 +89,13 @@ pub async fn compact(
     mut progress: impl FnMut(&CompactionProgress),
 ) -> Result<CompactionProgress> {
     let lock = Lock::take(archive).await?;
-    // Read the entries before listing the objects, so that the listing includes every object that they refer
-    // to.
-    let (mut recordings, parts) = recordings(archive).await?;
-    let listed = archive.bucket.list(DATA).await?;
-    let mut plain: HashMap<u64, u64> =
-        listed.iter().filter_map(|object| Some((object.name.object()?, object.bytes))).collect();
+    // List the objects first, so that only their packs need to be kept in memory. Newer objects wait for the next run.
+    let listed = archive.bucket.scan(DATA, |object| Some((object.name.object()?, object.bytes))).await?;
+    let mut plain = HashMap::<u64, u64>::from_iter(listed.objects);
+    let (mut recordings, parts) = recordings(archive, &plain).await?;
     plain.retain(|object, _| parts.contains_key(object));
-    let compacted: HashSet<u64> =
-        archive.bucket.list(DENSE).await?.iter().filter_map(|object| object.name.object()).collect();
+    let compacted =
+        HashSet::from_iter(archive.bucket.scan(DENSE, |object| object.name.object()).await?.objects);
     let bases: HashSet<u64> = match plain.is_empty() {
         true => HashSet::new(),
         false => all_bases(&layouts(&archive.bucket, &compacted, &compacted).await?).collect(),
@@ -142,8 +140,11 @@ pub async fn compact(
     Ok(done)
 }
 
-/// Returns all recordings in the order in which they were archived, and the packs in each object.
-async fn recordings(archive: &Archive) -> Result<(Vec<Recording>, HashMap<u64, HashSet<PackPart>>)> {
+/// Returns all recordings in the order in which they were archived, and the packs in each of the objects `plain`.
+async fn recordings(
+    archive: &Archive,
+    plain: &HashMap<u64, u64>,
+) -> Result<(Vec<Recording>, HashMap<u64, HashSet<PackPart>>)> {
     let mut all = BTreeMap::new();
     let mut parts = HashMap::<u64, HashSet<PackPart>>::new();
     entries::read(&archive.bucket, entries::newest(&archive.bucket).await?, |_, entry| {
@@ -152,7 +153,9 @@ async fn recordings(archive: &Archive) -> Result<(Vec<Recording>, HashMap<u64, H
         for part in entry.packs {
             if let Some(object) = object_number(&part.object) {
                 *objects.entry(object).or_default() += u64::from(part.bytes);
-                parts.entry(object).or_default().insert(part);
+                if plain.contains_key(&object) {
+                    parts.entry(object).or_default().insert(part);
+                }
             }
         }
     })

@@ -5,7 +5,7 @@ use anyhow::Result;
 use heddle_coordinator_client::Recording;
 use heddle_proto::archive::ArchiveStep;
 use heddle_proto::{Hash, RecordingId, v1};
-use heddle_store::StoreClient;
+use heddle_store::{StoreClient, StoreError};
 use std::collections::HashSet;
 
 /// The size of a recording's log and packs (groups of data blocks), split by storage location.
@@ -19,26 +19,61 @@ pub struct Cost {
     pub archive_only: u64,
 }
 
+/// The sizes of several recordings. A pack that they share counts only for the first of them.
+#[derive(Debug, Default)]
+pub struct Costs {
+    /// The sum of the sizes.
+    pub total: Cost,
+    seen: HashSet<Hash>,
+}
+
+impl Costs {
+    /// Adds a recording, and returns its part of the total.
+    pub async fn add(&mut self, store: &StoreClient, row: &v1::RecordingRow) -> Result<Cost> {
+        let mut cost = Cost::of_log(row);
+        match store.packs(RecordingId::from_slice(&row.recording)?).await {
+            Ok((packs, _)) => {
+                for pack in packs {
+                    if self.seen.insert(Hash::from_slice(&pack.pack)?) {
+                        cost.add_pack(&pack);
+                    }
+                }
+            }
+            Err(StoreError::Archive(_)) => cost = Cost::measure(store, row).await?,
+            Err(error) => return Err(error.into()),
+        }
+        self.total.local += cost.local;
+        self.total.unarchived += cost.unarchived;
+        self.total.archive_only += cost.archive_only;
+        Ok(cost)
+    }
+}
+
 impl Cost {
     fn add(&mut self, bytes: u64, is_archived: bool, is_evicted: bool) {
         *(if is_evicted { &mut self.archive_only } else { &mut self.local }) += bytes;
         self.unarchived += if is_archived { 0 } else { bytes };
     }
 
-    /// Returns the size of a recording's log, plus the size of each of its packs for which `include_pack`
-    /// returns true.
-    pub async fn measure(
-        store: &StoreClient,
-        row: &v1::RecordingRow,
-        mut include_pack: impl FnMut(Hash) -> bool,
-    ) -> Result<Cost> {
+    fn add_pack(&mut self, pack: &v1::PackPlace) {
+        self.add(pack.bytes.into(), pack.object > 0, pack.shelved);
+    }
+
+    fn of_log(row: &v1::RecordingRow) -> Cost {
         let mut cost = Cost::default();
         let archived = row.archived.as_ref();
         cost.add(row.bytes_stored, archived.is_some(), archived.is_some_and(|archived| archived.shelved));
-        for pack in store.packs(RecordingId::from_slice(&row.recording)?).await?.0 {
-            if include_pack(Hash::from_slice(&pack.pack)?) {
-                cost.add(pack.bytes.into(), pack.object > 0, pack.shelved);
-            }
+        cost
+    }
+
+    /// Returns the size of a recording's log and packs. This does not read the archive.
+    pub async fn measure(store: &StoreClient, row: &v1::RecordingRow) -> Result<Cost> {
+        let mut cost = Cost::of_log(row);
+        let located = store.locate(RecordingId::from_slice(&row.recording)?).await?;
+        located.packs.iter().for_each(|pack| cost.add_pack(pack));
+        if let Some(archived) = row.archived.as_ref().filter(|_| located.detached) {
+            // The rest of the archived copy consists of the packs that have no rows.
+            cost.archive_only += archived.bytes.saturating_sub(cost.moved_by(ArchiveStep::Verify));
         }
         Ok(cost)
     }
@@ -46,12 +81,12 @@ impl Cost {
     /// Returns the size of each recording. A pack that several recordings share counts only for the first of
     /// them.
     pub async fn measure_each(store: &StoreClient, recordings: Vec<&Recording>) -> Result<Vec<Cost>> {
-        let mut seen = HashSet::new();
-        let mut costs = vec![];
+        let mut costs = Costs::default();
+        let mut each = vec![];
         for recording in recordings {
-            costs.push(Cost::measure(store, &recording.row, |pack| seen.insert(pack)).await?);
+            each.push(costs.add(store, &recording.row).await?);
         }
-        Ok(costs)
+        Ok(each)
     }
 
     /// Returns the number of bytes that `step` transfers.

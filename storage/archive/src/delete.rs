@@ -117,7 +117,7 @@ async fn check(lock: &Lock<'_>, store: Option<&StoreClient>, batch: &[(Name, Evi
 pub(crate) async fn replaced_notes(archive: &Archive, names: &[Name]) -> Result<()> {
     archive.ensure_ours().await?;
     for name in names {
-        assert!(matches!(name, Name::Notes { .. }), "{name} does not hold notes");
+        assert!(matches!(name, Name::Notes { .. } | Name::MoreNotes { .. }), "{name} does not hold notes");
         if !unless_refused(archive.bucket.delete(name, Permit(())).await)? {
             break;
         }

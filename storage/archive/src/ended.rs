@@ -1,8 +1,11 @@
 //! Selects the coordinator's stored rows of finished jobs and batches, which a backup saves.
 
+use crate::notes::NotesWriter;
+use anyhow::Result;
 use heddle_proto::v1;
+use heddle_proto::wire::notes::ENDED;
 use heddle_proto::wire::{BatchState, JobState};
-use heddle_store::{StoreClient, StoreError};
+use heddle_store::StoreClient;
 use prost::Message as _;
 use serde::Deserialize;
 
@@ -30,17 +33,24 @@ pub fn is_ended(key: &str, value: &[u8]) -> bool {
     row.plan.as_ref().is_some_and(|plan| plan.id == id) && row.state != BatchState::Running
 }
 
-/// Returns the rows of all finished jobs and batches. Each batch's own row follows its entries and results.
-pub async fn rows(store: &StoreClient) -> Result<Vec<v1::MetaRow>, StoreError> {
-    let mut rows = store.meta_scan(JOB).await?;
-    rows.retain(|row| is_ended(&row.key, &row.value));
-    for row in store.meta_scan(BATCH).await? {
-        if is_ended(&row.key, &row.value) {
-            for prefix in BATCH_PARTS {
-                rows.extend(store.meta_scan(&format!("{prefix}{}/", &row.key[BATCH.len()..])).await?);
+/// Adds the rows of all finished jobs and batches to `notes`. Each batch's own row follows its entries and results.
+pub(crate) async fn save(store: &StoreClient, notes: &mut NotesWriter<'_>) -> Result<()> {
+    let note = |row: v1::MetaRow| (format!("{ENDED}{}", row.key), row.value.to_vec());
+    for prefix in [JOB, BATCH] {
+        let mut pages = store.meta_pages(prefix);
+        while let Some(rows) = pages.next_page().await? {
+            for row in rows.into_iter().filter(|row| is_ended(&row.key, &row.value)) {
+                for parts in BATCH_PARTS.iter().filter(|_| prefix == BATCH) {
+                    let mut pages = store.meta_pages(&format!("{parts}{}/", &row.key[BATCH.len()..]));
+                    while let Some(rows) = pages.next_page().await? {
+                        for row in rows {
+                            notes.add(note(row)).await?;
+                        }
+                    }
+                }
+                notes.add(note(row)).await?;
             }
-            rows.push(row);
         }
     }
-    Ok(rows)
+    Ok(())
 }

@@ -9,6 +9,7 @@
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use heddle_proto::archive::Extent;
+pub use heddle_proto::archive::revision_of;
 use heddle_proto::chunk::HEADER_BYTES;
 use heddle_proto::manifest::HOLD;
 use heddle_proto::recovery::INCOMPLETE;
@@ -205,24 +206,6 @@ pub fn rechained(chunk: &Chunk, previous: Hash) -> Result<Chunk> {
     Ok(Chunk::parse([&header.encode()[..], &chunk.bytes[HEADER_BYTES..]].concat().into())?)
 }
 
-/// Hashes everything that can change after a recording has ended: its labels, snapshots and chunk boundaries.
-pub fn revision_of(row: &v1::RecordingRow) -> Hash {
-    let mut all = vec![];
-    let mut add = |part: &[u8]| {
-        all.extend_from_slice(&(part.len() as u64).to_le_bytes());
-        all.extend_from_slice(part);
-    };
-    add(&row.manifest);
-    add(row.state.as_bytes());
-    add(&row.last_chunk);
-    for snapshot in &row.snapshots {
-        add(&snapshot.icount.to_le_bytes());
-        add(&snapshot.root);
-        add(&snapshot.digest);
-    }
-    Hash::of(&all)
-}
-
 /// Returns whether a recording is archived and has not changed since.
 pub fn is_current(row: &v1::RecordingRow) -> bool {
     row.archived.as_ref().is_some_and(|archived| archived.revision[..] == revision_of(row).0[..])
@@ -231,6 +214,15 @@ pub fn is_current(row: &v1::RecordingRow) -> bool {
 /// Returns whether a recording is archived and has changed since.
 pub fn is_outdated(row: &v1::RecordingRow) -> bool {
     row.archived.is_some() && !is_current(row)
+}
+
+pub(crate) fn to_pack_part(pack: &v1::PackPlace) -> Result<PackPart> {
+    Ok(PackPart {
+        pack: Hash::from_slice(&pack.pack)?,
+        object: object_name(pack.object),
+        from: pack.from,
+        bytes: pack.bytes,
+    })
 }
 
 #[cfg(test)]

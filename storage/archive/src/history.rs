@@ -5,7 +5,8 @@ use crate::bucket::Bucket;
 use crate::entries;
 use crate::format::{Entry, labels_of};
 use crate::names::EntryName;
-use anyhow::Result;
+use crate::settings::Archive;
+use anyhow::{Result, anyhow};
 use heddle_proto::{RecordingId, v1};
 
 /// The entries of a recording, oldest generation first. A damaged entry is replaced by a description of the
@@ -68,4 +69,27 @@ impl History {
     pub fn intact(&self) -> impl DoubleEndedIterator<Item = (&EntryName, &Entry)> {
         self.0.iter().filter_map(|(name, entry)| Some((name, entry.as_ref().ok()?)))
     }
+}
+
+/// Reads the entry of this generation and time, for a replica. Without it, returns the newest entry that is newer: a
+/// sweep may have deleted the entry before the cluster was restored from an older copy.
+pub async fn read_entry_or_newer(
+    archive: &Archive,
+    id: RecordingId,
+    generation: u64,
+    unix_ms: u64,
+) -> Result<Entry> {
+    let name = EntryName { recording: id, generation, owner: archive.settings.owner.clone() };
+    let damage = match entries::read_one(&archive.bucket, &name).await {
+        Ok(entry) if entry.archived_unix_ms == unix_ms => return Ok(entry),
+        Ok(_) => format!("{name} has been replaced"),
+        Err(error) => archive.bucket.certain_damage(error).await?,
+    };
+    let history = History::read(&archive.bucket, id).await?;
+    let entries = || history.intact().map(|(_, entry)| entry);
+    let same = entries().find(|entry| entry.archived_unix_ms == unix_ms);
+    let found = same.or_else(|| entries().rfind(|entry| entry.archived_unix_ms > unix_ms));
+    found.cloned().ok_or_else(|| {
+        anyhow!("{damage}; check `heddle get archives`, and run `heddle archive verify -l id={id}`")
+    })
 }

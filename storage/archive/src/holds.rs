@@ -104,7 +104,7 @@ pub async fn check_backup(
     if let Some((name, entry)) = history.current()
         && name.owner == backup.settings.owner
         && labels_of(entry.manifest.as_bytes()) != labels_of(&row.manifest)
-        && !Runs::read(catalog).await?.knows(entry)
+        && !Runs::read(catalog).await?.knows(entry.recording, entry.archived_unix_ms)
     {
         if !is_dry_run && undelete_if_lost(catalog, row, entry).await? {
             return Ok(Some(format!(

@@ -9,6 +9,7 @@
 //! dense/OBJECT                     the same object, compacted
 //! owners/EPOCH                     an Owner as JSON; the highest epoch is the current one
 //! notes/NUMBER-OWNER               a JSON list of keys and values; each value is a list of bytes
+//! more-notes/NUMBER-OWNER-PART     further such lists, if the notes have the key "parts"
 //! deletions/RANDOM                 a record of the deletion log
 //! turns/LOCK                       a lock
 //! rounds/RANDOM                    a deletion lease, whose end marker is rounds-ended/RANDOM
@@ -16,7 +17,7 @@
 //! any of these, # and a number     in a directory, the temporary file of an upload
 //! ```
 //!
-//! ID has 32 hexadecimal digits, OBJECT and RANDOM have 16, and OWNER has 12. GENERATION, EPOCH and LOCK have 8
+//! ID has 32 hexadecimal digits, OBJECT and RANDOM have 16, and OWNER has 12. GENERATION, PART, EPOCH and LOCK have 8
 //! decimal digits, and NUMBER has 15. Readers ignore locks, leases and probes.
 
 use heddle_proto::RecordingId;
@@ -31,6 +32,7 @@ pub const DENSE: &str = "dense";
 /// The folder that records which cluster owns the archive.
 pub const OWNERS: &str = "owners";
 pub(crate) const NOTES: &str = "notes";
+pub(crate) const MORE_NOTES: &str = "more-notes";
 pub(crate) const DELETIONS: &str = "deletions";
 /// The folder of locks.
 pub(crate) const TURNS: &str = "turns";
@@ -57,6 +59,15 @@ pub enum Name {
         number: u64,
         /// The cluster that wrote the object.
         owner: String,
+    },
+    /// A further part of the `Notes` with the same number and owner.
+    MoreNotes {
+        /// The number of the notes.
+        number: u64,
+        /// The cluster that wrote the object.
+        owner: String,
+        /// The part's position, from zero.
+        part: u64,
     },
     /// A record of the [deletion log](crate::deletion_log).
     Deletions(u64),
@@ -106,6 +117,11 @@ impl Name {
             DENSE => Name::Compacted(hex()?),
             OWNERS => Name::Owner(counter(rest)?),
             NOTES => number_and_owner(rest).map(|(number, owner)| Name::Notes { number, owner })?,
+            MORE_NOTES => {
+                let (rest, part) = rest.rsplit_once('-')?;
+                let (number, owner) = number_and_owner(rest)?;
+                Name::MoreNotes { number, owner, part: counter(part)? }
+            }
             DELETIONS => Name::Deletions(hex()?),
             TURNS => Name::Lock(counter(rest)?),
             ROUNDS => Name::Lease(hex()?),
@@ -160,6 +176,9 @@ impl fmt::Display for Name {
             Name::Compacted(number) => write!(out, "{DENSE}/{number:016x}"),
             Name::Owner(epoch) => write!(out, "{OWNERS}/{epoch:08}"),
             Name::Notes { number, owner } => write!(out, "{NOTES}/{number:015}-{owner}"),
+            Name::MoreNotes { number, owner, part } => {
+                write!(out, "{MORE_NOTES}/{number:015}-{owner}-{part:08}")
+            }
             Name::Deletions(number) => write!(out, "{DELETIONS}/{number:016x}"),
             Name::Lock(number) => write!(out, "{TURNS}/{number:08}"),
             Name::Lease(number) => write!(out, "{ROUNDS}/{number:016x}"),

@@ -185,7 +185,7 @@ mod tests {
     use crate::settings::tests::{archive, take_over};
 
     async fn write_notes(archive: &Archive) {
-        notes::write(archive, notes::next_number(archive).await.unwrap(), &[]).await.unwrap();
+        notes::NotesWriter::new(archive).await.unwrap().finish(vec![]).await.unwrap();
     }
 
     #[tokio::test]

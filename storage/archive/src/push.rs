@@ -10,12 +10,13 @@ use crate::settings::Archive;
 use crate::source::Source;
 use crate::verify::verify;
 use crate::write::{Damage, own_entry, write};
-use crate::{entries, holds, probe, quota};
+use crate::{entries, holds, probe, quota, reuse};
 use anyhow::{Context, Result};
 use heddle_link::boxed;
 use heddle_proto::archive::Archived;
 use heddle_proto::manifest::HOLD;
 use heddle_proto::{RecordingId, v1};
+use heddle_store::wire::TrashScope;
 use lru::LruCache;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -88,12 +89,14 @@ pub async fn push(
                 ..Archived::default()
             };
         }
+        let (before, _) = store.packs(id).await?;
+        let damage =
+            Damage { objects: reuse::adopt_shared_packs(store, archive, &row).await?, ..Damage::default() };
         let reservation = match std::mem::replace(&mut ignores_quota, true) {
             true => None,
             false => quota::reserve(catalog, archive, id).await?,
         };
-        let (before, _) = store.packs(id).await?;
-        let (written, entry) = upload(catalog, archive, id, reservation).await?;
+        let (written, entry) = upload(catalog, archive, id, &damage, reservation).await?;
         moved_bytes += written.moved_bytes;
         needs_check = needs_check || !shared_packs_are_intact(archive, &entry, &before).await;
         row = store.get(id).await?;
@@ -124,16 +127,19 @@ pub async fn push(
 /// Returns the first error, after it has tried all recordings.
 pub async fn update_entries(catalog: &Catalog, archive: &Archive) -> Result<()> {
     let mut result = Ok(());
-    for row in catalog.store.list_with_trash().await?.iter().filter(|row| is_outdated(row)) {
-        let id = RecordingId::from_slice(&row.recording)?;
-        let Err(error) = push(catalog, archive, id, true).await else { continue };
-        // The recording may have been deleted or pushed in the meantime. The quota refuses only new snapshots.
-        if catalog.store.get(id).await.is_ok_and(|row| is_outdated(&row))
-            && !error.is::<quota::QuotaExceeded>()
-        {
-            result = result.and(Err(
-                error.context(format!("cannot update the labels of {} in the archive", id.short()))
-            ));
+    let staged = v1::SearchRequest { staged: true, ..Default::default() };
+    let mut pages = catalog.store.pages_by_age(staged, TrashScope::Included);
+    while let Some(rows) = pages.next_page().await? {
+        for row in rows.iter().filter(|row| is_outdated(row)) {
+            let id = RecordingId::from_slice(&row.recording)?;
+            let Err(error) = push(catalog, archive, id, true).await else { continue };
+            // The recording may have been deleted or pushed in the meantime. The quota refuses only new snapshots.
+            if catalog.store.get(id).await.is_ok_and(|row| is_outdated(&row))
+                && !error.is::<quota::QuotaExceeded>()
+            {
+                let context = format!("cannot update the labels of {} in the archive", id.short());
+                result = result.and(Err(error.context(context)));
+            }
         }
     }
     result
@@ -145,11 +151,11 @@ async fn upload(
     catalog: &Catalog,
     archive: &Archive,
     id: RecordingId,
+    damage: &Damage,
     reservation: Option<quota::Reservation>,
 ) -> Result<(Archived, Entry)> {
     let source = Source { store: &catalog.store, id, copies: &[] };
-    let damage = Damage::default();
-    let writing = write(catalog, &source, archive, &damage);
+    let writing = write(catalog, &source, archive, damage);
     let Some(reservation) = reservation else { return writing.await };
     let written = tokio::select! {
         written = writing => written,

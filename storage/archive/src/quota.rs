@@ -161,7 +161,7 @@ pub(crate) async fn reserve(
     loop {
         // A running upload may include data that this recording shares, so compute the size in each round.
         let row = catalog.store.get(id).await?;
-        let needed = Cost::measure(&catalog.store, &row, |_| true).await?.unarchived;
+        let needed = Cost::measure(&catalog.store, &row).await?.unarchived;
         if needed == 0 {
             return Ok(None);
         }

@@ -4,11 +4,12 @@ use crate::bases::layouts;
 use crate::catalog::Catalog;
 use crate::entries;
 use crate::format::{Entry, object_number};
-use crate::names::{DATA, DENSE};
+use crate::names::{DATA, DENSE, EntryName};
 use crate::settings::Archive;
 use crate::write::own_entry;
 use anyhow::Result;
 use heddle_proto::{RecordingId, v1};
+use heddle_store::wire::TrashScope;
 use std::collections::{HashMap, HashSet};
 
 /// A recording that a copy of the archive lacks, completely or in part.
@@ -24,8 +25,22 @@ pub struct Incomplete {
 /// the data itself.
 pub async fn incomplete_recordings(catalog: &Catalog, copy: &Archive) -> Result<Vec<Incomplete>> {
     let objects = Inventory::read(copy).await?;
-    let rows = catalog.store.list_with_trash().await?;
+    let mut pages = catalog.store.pages_by_id(Default::default(), TrashScope::Included);
     let listed: HashSet<_> = entries::all(&copy.bucket).await?.into_iter().collect();
+    let mut incomplete = vec![];
+    while let Some(rows) = pages.next_page().await? {
+        incomplete.extend(incomplete_among(catalog, copy, &objects, &listed, rows).await?);
+    }
+    Ok(incomplete)
+}
+
+async fn incomplete_among(
+    catalog: &Catalog,
+    copy: &Archive,
+    objects: &Inventory,
+    listed: &HashSet<EntryName>,
+    rows: Vec<v1::RecordingRow>,
+) -> Result<Vec<Incomplete>> {
     let mut names = vec![];
     for row in &rows {
         let id = RecordingId::from_slice(&row.recording)?;
@@ -40,7 +55,7 @@ pub async fn incomplete_recordings(catalog: &Catalog, copy: &Archive) -> Result<
     let mut incomplete = vec![];
     for row in rows {
         let id = RecordingId::from_slice(&row.recording)?;
-        let (packs, _) = catalog.store.packs(id).await?;
+        let packs = catalog.store.locate(id).await?.packs;
         // Check even a recording that was never archived. It can share packs with an archived recording, and
         // those packs may have been evicted from the replicas' disks.
         let mut needed =

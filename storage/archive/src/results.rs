@@ -1,12 +1,13 @@
 //! Copies notes, the metadata entries that hold job results, accepted findings and policies, between the cluster
 //! and an archive or a backup.
 
-use crate::notes::{self, Note};
-use crate::{Archive, Bucket, Catalog, Warn, verdicts};
+use crate::catalog::NOTE_ROWS;
+use crate::notes::{self, Note, NotesReader, NotesWriter};
+use crate::{Archive, Bucket, Catalog, Warn, ended, verdicts};
 use anyhow::Result;
 use heddle_proto::finding::escape_controls;
 use heddle_proto::policy;
-use heddle_proto::wire::notes::{ARCHIVE, BACKED_UP, ENDED};
+use heddle_proto::wire::notes::{ACCEPTED, ARCHIVE, BACKED_UP, ENDED};
 use std::collections::HashMap;
 
 /// Returns the metadata key under which the cluster remembers the sequence number of the last notes object
@@ -15,27 +16,68 @@ fn last_written_key(archive: &Archive) -> String {
     format!("{ARCHIVE}notes/{}", archive.settings.owner)
 }
 
-/// Returns the cluster's results, accepted findings and policies.
-pub async fn read_from_cluster(catalog: &Catalog) -> Result<Vec<Note>> {
-    // List the recordings first. If one is resumed in between, its verdict is then dropped and not extended.
-    let unfinished = verdicts::unfinished(catalog).await?;
-    let mut all = stored_notes(catalog).await?;
-    for (key, value) in &mut all {
-        if let Some(events) = verdicts::recording_of(key).and_then(|id| unfinished.get(&id)) {
-            verdicts::mark(value, Some(*events));
-        }
-    }
-    Ok(all)
+/// A copy of the cluster's notes that is written, but not yet in effect.
+pub struct Staged<'a> {
+    archive: &'a Archive,
+    writer: NotesWriter<'a>,
+    /// The notes that stay out of the further parts: those that every release must find, and the verdicts on
+    /// unfinished recordings.
+    last: Vec<Note>,
 }
 
-async fn stored_notes(catalog: &Catalog) -> Result<Vec<Note>> {
-    let mut all = vec![];
-    for prefix in BACKED_UP {
-        all.extend(catalog.notes(prefix).await?.into_iter().map(|note| (note.key, note.value.to_vec())));
+impl<'a> Staged<'a> {
+    /// Copies the cluster's results, accepted findings and policies. A backup also gets the finished jobs and batches.
+    pub async fn read(catalog: &Catalog, archive: &'a Archive, is_backup: bool) -> Result<Staged<'a>> {
+        // List the recordings first. If one is resumed in between, its verdict is then dropped and not extended.
+        let unfinished = verdicts::unfinished(catalog).await?;
+        let mut writer = NotesWriter::new(archive).await?;
+        let mut last = vec![];
+        for prefix in BACKED_UP {
+            let mut pages = catalog.store.meta_pages(&format!("{NOTE_ROWS}{prefix}"));
+            while let Some(rows) = pages.next_page().await? {
+                for row in rows {
+                    let mut note = (row.key[NOTE_ROWS.len()..].to_string(), row.value.to_vec());
+                    if let Some(events) = verdicts::recording_of(&note.0).and_then(|id| unfinished.get(&id)) {
+                        verdicts::mark(&mut note.1, Some(*events));
+                    }
+                    if prefix == ACCEPTED || verdicts::is_partial(&note) {
+                        last.push(note);
+                    } else {
+                        writer.add(note).await?;
+                    }
+                }
+            }
+        }
+        last.extend(
+            catalog.store.meta_scan(policy::KEY).await?.into_iter().map(|row| (row.key, row.value.to_vec())),
+        );
+        if is_backup {
+            ended::save(&catalog.store, &mut writer).await?;
+        }
+        Ok(Staged { archive, writer, last })
     }
-    let policies = catalog.store.meta_scan(policy::KEY).await?;
-    all.extend(policies.into_iter().map(|row| (row.key, row.value.to_vec())));
-    Ok(all)
+
+    /// Replaces the notes in the archive or the backup.
+    pub async fn commit(self, catalog: &Catalog) -> Result<()> {
+        let last = verdicts::without_outdated(catalog, self.last).await?;
+        let number = self.writer.number();
+        // A writer that started later may have finished first. A lower number would make its notes look forgotten.
+        if notes::current(&self.archive.bucket).await?.is_none_or(|(current, _)| current < number) {
+            catalog.set_note(&last_written_key(self.archive), &number).await?;
+        }
+        self.writer.finish(last).await
+    }
+}
+
+/// Returns the cluster's own values for those of the notes that it may have.
+async fn stored_values(catalog: &Catalog, notes: &[Note]) -> Result<HashMap<String, Vec<u8>>> {
+    let row_key = |(key, _): &Note| match key.starts_with(policy::KEY) {
+        true => Some(key.clone()),
+        false => BACKED_UP.iter().any(|prefix| key.starts_with(prefix)).then(|| format!("{NOTE_ROWS}{key}")),
+    };
+    let rows = catalog.store.meta_get(&Vec::from_iter(notes.iter().filter_map(row_key))).await?;
+    let note_key = |row: &str| row.strip_prefix(NOTE_ROWS).unwrap_or(row).to_string();
+    Ok(rows.into_iter().map(|row| (note_key(&row.key), row.value.to_vec())).collect())
 }
 
 /// Imports the notes in `bucket` that the cluster does not have. If both have a note, the cluster keeps its
@@ -43,27 +85,29 @@ async fn stored_notes(catalog: &Catalog) -> Result<Vec<Note>> {
 ///
 /// The coordinator stores an imported policy as paused.
 pub async fn import(catalog: &Catalog, bucket: &Bucket, warn: Warn) -> Result<bool> {
-    let (notes, damage) = notes::read(bucket).await?;
-    let known: HashMap<_, _> = stored_notes(catalog).await?.into_iter().collect();
+    let mut reader = NotesReader::open(bucket).await?;
     let unfinished = verdicts::unfinished(catalog).await?;
     let mut policies = vec![];
-    for (key, mut value) in verdicts::without_outdated(catalog, notes).await? {
-        let judged = verdicts::recording_of(&key);
-        // After an interrupted restore, the cluster's own copy of a verdict needs the mark too.
-        let needs_mark = judged.is_some_and(|id| unfinished.contains_key(&id));
-        if known.get(&key).is_some_and(|own| !needs_mark || *own != value) {
-            continue;
-        }
-        if judged.is_some() {
-            verdicts::mark(&mut value, None);
-        }
-        if let Some(name) = key.strip_prefix(policy::KEY).map(escape_controls) {
-            match catalog.set_raw_note(key, value).await {
-                Ok(()) => policies.push(name),
-                Err(error) => warn(&format!("the policy {name} is not restored: {error:#}")),
+    while let Some(notes) = reader.next_part().await? {
+        let known = stored_values(catalog, &notes).await?;
+        for (key, mut value) in verdicts::without_outdated(catalog, notes).await? {
+            let judged = verdicts::recording_of(&key);
+            // After an interrupted restore, the cluster's own copy of a verdict needs the mark too.
+            let needs_mark = judged.is_some_and(|id| unfinished.contains_key(&id));
+            if known.get(&key).is_some_and(|own| !needs_mark || *own != value) {
+                continue;
             }
-        } else if BACKED_UP.iter().chain([&ENDED]).any(|prefix| key.starts_with(prefix)) {
-            catalog.set_raw_note(key, value).await?;
+            if judged.is_some() {
+                verdicts::mark(&mut value, None);
+            }
+            if let Some(name) = key.strip_prefix(policy::KEY).map(escape_controls) {
+                match catalog.set_raw_note(key, value).await {
+                    Ok(()) => policies.push(name),
+                    Err(error) => warn(&format!("the policy {name} is not restored: {error:#}")),
+                }
+            } else if BACKED_UP.iter().chain([&ENDED]).any(|prefix| key.starts_with(prefix)) {
+                catalog.set_raw_note(key, value).await?;
+            }
         }
     }
     if !policies.is_empty() {
@@ -73,14 +117,14 @@ pub async fn import(catalog: &Catalog, bucket: &Bucket, warn: Warn) -> Result<bo
             policies.join(", ")
         ));
     }
-    if let Some(damage) = &damage {
+    if let Some(damage) = &reader.damage {
         warn(&format!("the latest results and accepted findings are not restored: {damage}"));
     }
-    Ok(damage.is_none())
+    Ok(reader.damage.is_none())
 }
 
 /// Imports notes that this cluster wrote to the archive, but then lost because the cluster was restored from
-/// an older copy. Without this import, the next [`save`] would remove them from the archive too.
+/// an older copy. Without this import, the next [`Staged::commit`] would remove them from the archive too.
 pub async fn import_forgotten(catalog: &Catalog, archive: &Archive, warn: Warn) -> Result<()> {
     let Some((number, owner)) = notes::current(&archive.bucket).await? else { return Ok(()) };
     let last_written: Option<u64> = catalog.note(&last_written_key(archive)).await?;
@@ -99,14 +143,6 @@ pub async fn start_tracking(catalog: &Catalog, archive: &Archive) -> Result<()> 
     }
 }
 
-/// Replaces the notes in an archive or a backup.
-pub async fn save(catalog: &Catalog, archive: &Archive, all: Vec<Note>) -> Result<()> {
-    let all = verdicts::without_outdated(catalog, all).await?;
-    let number = notes::next_number(archive).await?;
-    catalog.set_note(&last_written_key(archive), &number).await?;
-    notes::write(archive, number, &all).await
-}
-
 /// Imports any notes in the archive that the cluster has not seen, and then writes the cluster's notes to the
 /// archive. Returns false if the archive's notes were damaged and so could not be imported completely.
 pub async fn update_archive(catalog: &Catalog, archive: &Archive, warn: Warn) -> Result<bool> {
@@ -115,5 +151,5 @@ pub async fn update_archive(catalog: &Catalog, archive: &Archive, warn: Warn) ->
         Some((_, owner)) if owner != archive.settings.owner => import(catalog, &archive.bucket, warn).await?,
         _ => import_forgotten(catalog, archive, warn).await.map(|()| true)?,
     };
-    save(catalog, archive, read_from_cluster(catalog).await?).await.map(|()| is_complete)
+    Staged::read(catalog, archive, false).await?.commit(catalog).await.map(|()| is_complete)
 }

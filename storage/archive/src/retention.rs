@@ -1,6 +1,6 @@
 //! Decides which recordings a retention rule archives, and which recordings an audit checks.
 
-use crate::cost::{Cost, count_fitting};
+use crate::cost::Costs;
 use crate::format::is_current;
 use anyhow::Result;
 use heddle_coordinator_client::Recording;
@@ -23,26 +23,53 @@ pub struct ArchiveRule {
 }
 
 impl ArchiveRule {
+    /// Starts a choice among recordings that the caller reads one at a time.
+    pub fn start(self, now_unix_ms: u64) -> ArchiveChoice {
+        ArchiveChoice { rule: self, now_unix_ms, kept: Costs::default() }
+    }
+
     /// Returns those of `recordings` that must be pushed. Both lists have the oldest recording first.
     pub async fn choose(
         self,
         store: &StoreClient,
-        mut recordings: Vec<Recording>,
+        recordings: Vec<Recording>,
         now_unix_ms: u64,
     ) -> Result<Vec<Recording>> {
-        recordings.retain(|Recording { row, .. }| {
-            !row.archived.as_ref().is_some_and(|archived| archived.shelved && is_current(row))
-        });
-        let is_recent = |recording: &&Recording| !is_older(recording, self.after, now_unix_ms);
-        let mut kept_local = recordings.iter().filter(is_recent).count();
-        if let Some(capacity) = self.max_local_bytes {
-            let mut newest_first: Vec<&Recording> = recordings.iter().rev().collect();
-            newest_first.truncate(kept_local);
-            let costs = Cost::measure_each(store, newest_first).await?;
-            kept_local = count_fitting(costs.iter().map(|cost| cost.local), capacity);
+        let mut choice = self.start(now_unix_ms);
+        let mut due = vec![];
+        for recording in recordings.into_iter().rev() {
+            if choice.is_due(store, &recording).await? {
+                due.push(recording);
+            }
         }
-        recordings.truncate(recordings.len() - kept_local);
-        Ok(recordings)
+        due.reverse();
+        Ok(due)
+    }
+}
+
+/// The state of a rule's choice of recordings.
+pub struct ArchiveChoice {
+    rule: ArchiveRule,
+    now_unix_ms: u64,
+    /// The newest recordings, up to the first that does not fit on the replicas.
+    kept: Costs,
+}
+
+impl ArchiveChoice {
+    /// Returns whether a recording must be pushed. Call this for the newest recording first.
+    pub async fn is_due(&mut self, store: &StoreClient, recording: &Recording) -> Result<bool> {
+        let row = &recording.row;
+        if row.archived.as_ref().is_some_and(|archived| archived.shelved && is_current(row)) {
+            return Ok(false);
+        }
+        if is_older(recording, self.rule.after, self.now_unix_ms) {
+            return Ok(true);
+        }
+        let Some(capacity) = self.rule.max_local_bytes else { return Ok(false) };
+        if self.kept.total.local <= capacity {
+            self.kept.add(store, row).await?;
+        }
+        Ok(self.kept.total.local > capacity)
     }
 }
 

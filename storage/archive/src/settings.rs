@@ -63,7 +63,7 @@ impl Archive {
     pub async fn bytes(&self) -> Result<u64> {
         let mut bytes = 0;
         for folder in [DATA, DENSE, RECORDINGS] {
-            bytes += self.bucket.list(folder).await?.iter().map(|object| object.bytes).sum::<u64>();
+            bytes += self.bucket.scan(folder, |object| Some(object.bytes)).await?.objects.iter().sum::<u64>();
         }
         Ok(bytes)
     }

@@ -14,6 +14,7 @@ use crate::bucket::ListedObject;
 use crate::catalog::Catalog;
 use crate::delete::{self, Evidence};
 use crate::deletion_log::{DeletionLog, Record};
+use crate::entries::ListedEntry;
 use crate::fence::Lock;
 use crate::names::{DATA, DENSE, Name, RECORDINGS};
 use crate::settings::Archive;
@@ -128,6 +129,27 @@ pub async fn sweep_and_measure(
     Ok(swept)
 }
 
+/// A data object in a listing, in a smaller form than a [`ListedObject`].
+struct DataObject {
+    number: u64,
+    bytes: u64,
+    age_ms: u64,
+    is_compacted: bool,
+}
+
+impl DataObject {
+    fn new(listed: ListedObject) -> Option<DataObject> {
+        let is_compacted = matches!(listed.name, Name::Compacted(_));
+        let age_ms = listed.age.as_millis() as u64;
+        Some(DataObject { number: listed.name.object()?, bytes: listed.bytes, age_ms, is_compacted })
+    }
+
+    fn listed(&self) -> ListedObject {
+        let name = if self.is_compacted { Name::Compacted(self.number) } else { Name::Data(self.number) };
+        ListedObject { name, bytes: self.bytes, age: Duration::from_millis(self.age_ms) }
+    }
+}
+
 pub(crate) struct Sweep<'a> {
     pub catalog: &'a Catalog,
     pub archive: &'a Archive,
@@ -143,24 +165,28 @@ impl Sweep<'_> {
         // List the objects first, then the entries, then the store's rows. In this order, a recording that is
         // archived during the sweep can make the sweep keep more objects, but cannot make it delete a needed
         // object.
+        let mut objects = vec![];
         let mut temporary = vec![];
-        let mut scan = async |folder| {
-            let listing = bucket.scan(folder).await?;
-            swept.foreign.extend(listing.foreign);
+        for folder in [DATA, DENSE] {
+            let mut listing = bucket.scan(folder, DataObject::new).await?;
+            objects.append(&mut listing.objects);
             temporary.extend(listing.temporary);
-            anyhow::Ok(listing.objects)
-        };
-        let objects = [scan(DATA).await?, scan(DENSE).await?].concat();
-        let listed_entries = scan(RECORDINGS).await?;
+            swept.foreign.extend(listing.foreign);
+        }
+        objects.sort_unstable_by_key(|object| object.number);
+        let listing = bucket.scan(RECORDINGS, ListedEntry::new).await?;
+        temporary.extend(listing.temporary);
+        swept.foreign.extend(listing.foreign);
         let mut log = DeletionLog::read(bucket).await?;
-        let present = objects.iter().filter_map(|object| object.name.object()).collect();
-        let entries = self.sort_entries(&listed_entries, &present, &log, &mut swept).await?;
+        let is_present = |number: u64| objects.binary_search_by_key(&number, |object| object.number).is_ok();
+        let entries = self.sort_entries(listing.objects, &is_present, &log, &mut swept).await?;
 
         let record = new_record(&entries, &log);
         let records = log.records.iter().map(|(_, record)| record).chain([&record]);
         let released = records.flat_map(Record::object_numbers).collect();
-        let candidates = objects.iter().chain(&temporary);
-        let unneeded = self.unneeded_objects(candidates.collect(), &entries, &released, &mut swept).await?;
+        let unlisted = objects.iter().filter(|object| !entries.kept_objects.contains(&object.number));
+        let candidates = Vec::from_iter(unlisted.map(DataObject::listed).chain(temporary));
+        let unneeded = self.unneeded_objects(&objects, &candidates, &entries, &released, &mut swept).await?;
 
         let retired = entries.retired.iter().map(|(entry, evidence)| (entry.name.clone().into(), *evidence));
         let retired: Vec<(Name, Evidence)> = retired.collect();
@@ -170,53 +196,53 @@ impl Sweep<'_> {
                 lock.ensure_held().await?;
                 log.append(bucket, record).await?;
                 let deleted = self.delete(lock, &entries, &retired, unneeded, &mut swept).await?;
-                let left =
-                    objects.iter().chain(&listed_entries).filter(|object| !deleted.contains(&object.name));
-                delete::data(lock, None, &finished_records(&log, &entries, left)).await?;
+                delete::data(lock, None, &finished_records(&log, &entries, &candidates, &deleted)).await?;
                 deleted
             }
         };
-        for object in listed_entries.iter().chain(&objects).chain(&temporary) {
-            if deleted.contains(&object.name) {
-                *(if matches!(object.name, Name::Entry(_)) {
-                    &mut swept.entries
-                } else {
-                    &mut swept.objects
-                }) += 1;
-                swept.bytes += object.bytes;
-            }
+        for (entry, _) in
+            entries.retired.iter().filter(|(entry, _)| deleted.contains(&entry.name.clone().into()))
+        {
+            swept.entries += 1;
+            swept.bytes += u64::from(entry.bytes);
+        }
+        for object in candidates.iter().filter(|object| deleted.contains(&object.name)) {
+            swept.objects += 1;
+            swept.bytes += object.bytes;
         }
         Ok(swept)
     }
 
-    /// Chooses the objects to delete. `released` are the objects of deleted and replaced entries.
+    /// Chooses the objects to delete among `candidates`, which no kept entry refers to. `released` are the objects of deleted and replaced entries.
     async fn unneeded_objects(
         &self,
-        objects: Vec<&ListedObject>,
+        objects: &[DataObject],
+        candidates: &[ListedObject],
         entries: &Entries,
         released: &HashSet<u64>,
         swept: &mut SweepReport,
     ) -> Result<Vec<(Name, Evidence)>> {
-        if let Some(damage) = entries.kept.iter().find_map(|entry| entry.summary.as_ref().err()) {
+        if let Some(damage) = &entries.first_damage {
             swept.damage.push(format!(
                 "{damage}; no data is deleted, because this entry may refer to any of it. If it cannot be \
                  repaired, pass --remove-unreferenced if its recording was deleted, or else remove the entry yourself"
             ));
             return Ok(vec![]);
         }
-        let bucket = &self.archive.bucket;
-        let mut plain = HashSet::new();
-        let mut compacted = HashSet::new();
-        for object in &objects {
-            match object.name {
-                Name::Data(number) => plain.insert(number),
-                Name::Compacted(number) => compacted.insert(number),
-                _ => false,
-            };
+        if candidates.is_empty() {
+            return Ok(vec![]);
         }
+        let bucket = &self.archive.bucket;
+        let numbers = |is_compacted: bool| {
+            let with_form = objects.iter().filter(|object| object.is_compacted == is_compacted);
+            HashSet::<u64>::from_iter(with_form.map(|object| object.number))
+        };
+        let plain = numbers(false);
+        let compacted = numbers(true);
         let mut needed = entries.kept_objects.clone();
         if self.target == Target::Archive {
-            needed.extend(self.catalog.store.named_objects(&Vec::from_iter(&plain | &compacted)).await?);
+            let numbers = Vec::from_iter(candidates.iter().filter_map(|object| object.name.object()));
+            needed.extend(self.catalog.store.named_objects(&numbers).await?);
         }
         let known = layouts(bucket, &compacted, &needed).await?;
         let is_unknown =
@@ -232,7 +258,7 @@ impl Sweep<'_> {
         let is_old = |object: &&ListedObject| {
             object.age >= self.options.grace_period || !swept.erased.is_empty() && is_released(object)
         };
-        let (old, new): (Vec<&ListedObject>, _) = objects.into_iter().filter(is_unused).partition(is_old);
+        let (old, new): (Vec<&ListedObject>, _) = candidates.iter().filter(is_unused).partition(is_old);
         let (released, orphans): (Vec<&ListedObject>, _) = old.into_iter().partition(is_released);
         let mut unneeded: HashMap<Name, Evidence> =
             released.iter().map(|object| (object.name.clone(), Evidence::RecordedDeletion)).collect();
@@ -317,23 +343,16 @@ fn new_record(entries: &Entries, log: &DeletionLog) -> Record {
 
 /// Returns the records of the deletion log that are no longer needed. A record is no longer needed once each
 /// entry and object that it lists has been deleted or is in use again.
-fn finished_records<'a>(
+fn finished_records(
     log: &DeletionLog,
     entries: &Entries,
-    left: impl Iterator<Item = &'a ListedObject>,
+    candidates: &[ListedObject],
+    deleted: &HashSet<Name>,
 ) -> Vec<(Name, Evidence)> {
-    let mut pending_entries = HashSet::new();
-    let mut pending_objects = HashSet::new();
-    for object in left {
-        match &object.name {
-            Name::Entry(name) if entries.deleted.contains_key(name) => {
-                pending_entries.insert(name.to_string());
-            }
-            name => {
-                pending_objects.extend(name.object().filter(|object| !entries.kept_objects.contains(object)))
-            }
-        }
-    }
+    let pending_entries = entries.deleted.keys().filter(|name| !deleted.contains(&(*name).clone().into()));
+    let pending_entries: HashSet<String> = pending_entries.map(ToString::to_string).collect();
+    let left = candidates.iter().filter(|object| !deleted.contains(&object.name));
+    let pending_objects: HashSet<u64> = left.filter_map(|object| object.name.object()).collect();
     let is_finished = |record: &Record| {
         !record.entries.keys().any(|name| pending_entries.contains(name))
             && !record.object_numbers().any(|object| pending_objects.contains(&object))

@@ -6,10 +6,11 @@
 use crate::Catalog;
 use crate::notes::Note;
 use anyhow::Result;
-use heddle_proto::RecordingId;
 use heddle_proto::wire::RecordingState;
 use heddle_proto::wire::notes::VERDICTS;
+use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreError;
+use heddle_store::wire::TrashScope;
 use serde_json::Value;
 use std::collections::HashMap;
 
@@ -22,9 +23,18 @@ pub(crate) fn recording_of(key: &str) -> Option<RecordingId> {
 
 /// Returns the number of events in each of the cluster's recordings that is open or truncated.
 pub(crate) async fn unfinished(catalog: &Catalog) -> Result<HashMap<RecordingId, u64>> {
-    let rows = catalog.store.list_with_trash().await?;
-    let rows = rows.iter().filter(|row| row.state != RecordingState::Sealed);
-    rows.map(|row| Ok((RecordingId::from_slice(&row.recording)?, row.committed_events))).collect()
+    let mut unfinished = HashMap::new();
+    // A recording that moves from one state to the other in between is in the first listing or in the last.
+    for state in [RecordingState::Cut, RecordingState::Recording, RecordingState::Cut] {
+        let search = v1::SearchRequest { state: state.into(), ..Default::default() };
+        let mut pages = catalog.store.pages_by_age(search, TrashScope::Included);
+        while let Some(rows) = pages.next_page().await? {
+            for row in rows.iter().filter(|row| row.state != RecordingState::Sealed) {
+                unfinished.entry(RecordingId::from_slice(&row.recording)?).or_insert(row.committed_events);
+            }
+        }
+    }
+    Ok(unfinished)
 }
 
 /// Adds the field `cut_at` to a verdict that lacks it.
@@ -38,6 +48,11 @@ pub(crate) fn mark(verdict: &mut Vec<u8>, cut_at: Option<u64>) {
 /// Returns a verdict's field `cut_at`, or `default` if it lacks the field.
 fn cut_at(verdict: &[u8], default: Option<u64>) -> Option<u64> {
     serde_json::from_slice::<Value>(verdict).ok()?.get(CUT_AT).map_or(default, Value::as_u64)
+}
+
+/// Returns whether a note is a verdict that covers only part of a log, or may come to do so.
+pub(crate) fn is_partial((key, value): &Note) -> bool {
+    recording_of(key).is_some() && cut_at(value, None).is_some()
 }
 
 /// Drops the verdicts on truncated recordings that have been resumed since.

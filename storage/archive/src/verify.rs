@@ -1,15 +1,16 @@
 //! Reads a recording back from the archive, and repairs whatever is missing or corrupt.
 
 use crate::catalog::Catalog;
-use crate::format::Entry;
+use crate::format::{Entry, to_pack_part};
 use crate::history::History;
+use crate::lost_entry::Rebuilt;
 use crate::objects::Objects;
 use crate::owner::Ownership;
 use crate::request::{Failure, failure_of};
 use crate::settings::Archive;
 use crate::source::Source;
-use crate::write::{Damage, own_entry, to_pack_part, write};
-use crate::{entries, holds};
+use crate::write::{Damage, list_packs, own_entry, write};
+use crate::{entries, holds, reuse};
 use anyhow::{Context, Result};
 use heddle_link::boxed;
 use heddle_link::clock::unix_ms;
@@ -49,7 +50,8 @@ async fn check_and_repair(
 ) -> Result<Archived> {
     let store = &catalog.store;
     let bucket = &archive.bucket;
-    let archived = store.get(id).await?.archived.context("the recording is not in the archive")?;
+    let row = store.get(id).await?;
+    let archived = row.archived.clone().context("the recording is not in the archive")?;
     let objects = Objects::new(bucket.clone());
     let mut damage = Damage::default();
     let mut faults = vec![];
@@ -62,8 +64,10 @@ async fn check_and_repair(
             certain_fault.get_or_insert_with(|| format!("{error:#}"));
         }
     };
+    let entry = entries::read_one(bucket, &own_entry(archive, id, archived.generation)).await;
+    let has_entry = entry.as_ref().is_ok_and(|entry| entry.is_known_to(&row));
     let read_entry = async {
-        let entry = entries::read_one(bucket, &own_entry(archive, id, archived.generation)).await?;
+        let entry = entry?;
         objects.check_log(&entry).await.map(|()| entry.packs)
     };
     let entry_packs = match read_entry.await {
@@ -76,10 +80,21 @@ async fn check_and_repair(
             vec![]
         }
     };
+    let readers: Vec<Objects> = backups.iter().map(|backup| Objects::new(backup.bucket.clone())).collect();
+    let locations = || backups.iter().zip(&readers).chain([(archive, &objects)]).collect();
+    let mut rebuilt = None;
+    let mut unlisted = Ok(());
+    let located = if has_entry { Default::default() } else { store.locate(id).await? };
+    if located.detached {
+        let found = rebuilt.insert(Rebuilt::read(bucket, &row, &located.objects).await?);
+        let copies = copies(locations(), id).await;
+        let packs = damage.unlisted_packs.insert(vec![]);
+        unlisted = found.packs(&row, copies.iter().map(|(_, entry)| entry)).map(|found| *packs = found);
+    }
     // Replays use the locations in the store's rows, and restores use the locations in the archive entry, so
     // the two must agree.
     let mut parts = HashSet::new();
-    let (mut packs, _) = store.packs(id).await?;
+    let mut packs = list_packs(store, id, &damage).await?;
     packs.sort_by_key(|pack| (pack.object, pack.from));
     for pack in packs.iter().filter(|pack| pack.object > 0) {
         let part = to_pack_part(pack)?;
@@ -95,7 +110,11 @@ async fn check_and_repair(
     let generation = archived.generation;
     let bytes = archived.bytes;
     let mut done = Archived { generation, bytes, ..Archived::default() };
-    if always_writes || !faults.is_empty() || !entry_packs.iter().all(|part| parts.contains(part)) {
+    if always_writes
+        || located.detached
+        || !faults.is_empty()
+        || !entry_packs.iter().all(|part| parts.contains(part))
+    {
         // If the archive is completely empty, fail instead of repairing it. Its disk may only be unmounted,
         // which looks the same as losing every object.
         if archive.ownership().await? == Ownership::Empty {
@@ -104,11 +123,13 @@ async fn check_and_repair(
         let repair = async {
             archive.ensure_ours().await?;
             holds::reinstate_from(catalog, &History::read(bucket, id).await?).await?;
-            let readers: Vec<Objects> =
-                backups.iter().map(|backup| Objects::new(backup.bucket.clone())).collect();
-            let locations = backups.iter().zip(&readers).chain([(archive, &objects)]);
-            let copies = copies(locations.collect(), id).await;
-            write(catalog, &Source { store, id, copies: &copies }, archive, &damage).await
+            unlisted?;
+            let mut sources = copies(locations(), id).await;
+            sources.extend(rebuilt.map(|rebuilt| (&objects, rebuilt.entry)));
+            for other in reuse::with_same_files(store, &row).await? {
+                sources.extend(copies(vec![(archive, &objects)], other).await.into_iter().take(1));
+            }
+            write(catalog, &Source { store, id, copies: &sources }, archive, &damage).await
         };
         let repaired = Box::pin(repair).await;
         // The objects of an archive that another cluster has taken over are that cluster's concern.

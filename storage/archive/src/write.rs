@@ -4,20 +4,23 @@
 //! stopped.
 
 use crate::catalog::Catalog;
-use crate::entries;
 use crate::format::{
-    Entry, LogPart, OBJECT_BYTES, PackPart, VERSION, is_incomplete, object_name, revision_of,
+    Entry, LogPart, OBJECT_BYTES, PackPart, VERSION, is_incomplete, object_number, revision_of, to_pack_part,
 };
 use crate::history::History;
 use crate::names::EntryName;
+use crate::objects::Objects;
 use crate::settings::Archive;
 use crate::source::Source;
+use crate::{entries, reuse};
 use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
 use heddle_link::clock::unix_ms;
 use heddle_proto::archive::Archived;
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{Hash, RecordingId, SnapshotPlace, v1};
-use std::collections::HashSet;
+use heddle_store::StoreClient;
+use std::collections::{HashMap, HashSet};
 
 /// The minimum number of bytes of packs that are uploaded before their locations are reported to the store.
 const STEP_BYTES: u64 = 3 * OBJECT_BYTES as u64;
@@ -32,6 +35,14 @@ pub(crate) struct Damage {
     pub objects: HashSet<u64>,
     /// Whether the log is damaged.
     pub has_log: bool,
+    /// The packs that only a detached recording's entry listed, if that entry is lost.
+    pub unlisted_packs: Option<Vec<v1::PackPlace>>,
+}
+
+impl Damage {
+    fn has_packs(&self) -> bool {
+        !self.objects.is_empty() || self.unlisted_packs.is_some()
+    }
 }
 
 /// Uploads the data that is missing or damaged in the archive, and then writes a new entry.
@@ -109,32 +120,71 @@ async fn write_packs(
     archive: &Archive,
     damage: &Damage,
 ) -> Result<(Vec<PackPart>, u64)> {
-    let store = source.store;
-    let id = source.id;
     let lacks = |pack: &&v1::PackPlace| pack.object == 0 || damage.objects.contains(&pack.object);
+    // The store cannot remember the new location of a pack without a row, so only the new entry has it.
+    let mut moved = HashMap::<Bytes, v1::PackPlace>::new();
+    let objects = Objects::new(archive.bucket.clone());
     let mut sent = 0;
     loop {
-        let (packs, _) = store.packs(id).await?;
+        let mut packs = list_packs(source.store, source.id, damage).await?;
+        for pack in packs.iter_mut().filter(|pack| lacks(&&**pack)) {
+            if let Some(copy) = moved.get(&pack.pack) {
+                pack.clone_from(copy);
+            }
+        }
         let all: u64 = packs.iter().map(|pack| u64::from(pack.bytes)).sum();
         let until = sent + STEP_BYTES.max(all / STEPS_MAX);
         let mut step = vec![];
+        let mut written = vec![];
         for pack in packs.iter().filter(lacks) {
-            if sent < until {
-                sent += u64::from(pack.bytes);
-                step.push(pack.clone());
+            if sent >= until {
+                break;
+            }
+            let copy = match damage.has_packs() {
+                true => reuse::repaired_copy(&objects, Hash::from_slice(&pack.pack)?).await,
+                false => None,
+            };
+            let copy = copy.and_then(|copy| {
+                Some(v1::PackPlace { object: object_number(&copy.object)?, from: copy.from, ..pack.clone() })
+            });
+            match copy.filter(|copy| !lacks(&copy)) {
+                Some(copy) => written.push(copy),
+                None => {
+                    sent += u64::from(pack.bytes);
+                    step.push(pack.clone());
+                }
             }
         }
-        if step.is_empty() {
+        if step.is_empty() && written.is_empty() {
             return Ok((packs.iter().map(to_pack_part).collect::<Result<_>>()?, sent));
         }
-        let mut written = source.copy_packs(&archive.bucket, step).await?;
+        for pack in source.copy_packs(&archive.bucket, step).await? {
+            if damage.has_packs() {
+                reuse::remember_repair(to_pack_part(&pack)?);
+            }
+            written.push(pack);
+        }
+        moved.extend(written.iter().map(|pack| (pack.pack.clone(), pack.clone())));
         // Another recording that shares some of these packs may have been archived in the meantime. The store
         // keeps the first location reported for each pack, so read the locations from the store again.
-        let (packs, _) = store.packs(id).await?;
+        let packs = list_packs(source.store, source.id, damage).await?;
         let lacking: HashSet<_> = packs.iter().filter(lacks).map(|pack| &pack.pack[..]).collect();
         written.retain(|pack| lacking.contains(&pack.pack[..]));
-        store.set_packs_archived(written).await?;
+        source.store.set_packs_archived(written).await?;
     }
+}
+
+/// Returns all packs of a recording.
+pub(crate) async fn list_packs(
+    store: &StoreClient,
+    id: RecordingId,
+    damage: &Damage,
+) -> Result<Vec<v1::PackPlace>> {
+    let Some(unlisted) = &damage.unlisted_packs else { return Ok(store.packs(id).await?.0) };
+    let mut packs = store.locate(id).await?.packs;
+    let with_rows: HashSet<Bytes> = packs.iter().map(|pack| pack.pack.clone()).collect();
+    packs.extend(unlisted.iter().filter(|pack| !with_rows.contains(&pack.pack)).cloned());
+    Ok(packs)
 }
 
 /// Uploads the log unless the archive has it. Returns its locations and the number of bytes uploaded.
@@ -157,7 +207,7 @@ async fn write_log(
 }
 
 fn log_place(part: &LogPart) -> Result<v1::LogPlace> {
-    let object = crate::format::object_number(&part.object).context("the log has an invalid object name")?;
+    let object = object_number(&part.object).context("the log has an invalid object name")?;
     Ok(v1::LogPlace { object, from: part.from, chunks: part.chunks })
 }
 
@@ -188,14 +238,5 @@ pub(crate) fn build_entry(
         snapshots: snapshots.collect::<Result<_, _>>()?,
         log,
         packs,
-    })
-}
-
-pub(crate) fn to_pack_part(pack: &v1::PackPlace) -> Result<PackPart> {
-    Ok(PackPart {
-        pack: Hash::from_slice(&pack.pack)?,
-        object: object_name(pack.object),
-        from: pack.from,
-        bytes: pack.bytes,
     })
 }

@@ -3,6 +3,7 @@
 
 mod backup;
 mod crashes;
+mod detached;
 mod lifecycle;
 mod maintenance;
 mod model;

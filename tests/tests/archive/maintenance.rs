@@ -200,7 +200,7 @@ async fn nodes_enforce_the_quota_but_update_labels() {
     let mut sizes = vec![];
     for name in &names[1..] {
         let recording = site.recording(name).await;
-        sizes.push(Cost::measure(&catalog.store, &recording.row, |_| true).await.unwrap().unarchived);
+        sizes.push(Cost::measure(&catalog.store, &recording.row).await.unwrap().unarchived);
         rest.push(Entry::for_archive(&recording));
     }
     // Any one of the remaining recordings fits, but no two do.

@@ -79,37 +79,35 @@ impl Directory {
     }
 
     /// Lists a folder recursively. A subfolder that cannot contain Heddle's files is listed as one item.
-    pub(super) fn list(&self, folder: &str) -> io::Result<Vec<Found>> {
+    pub(super) fn list(&self, folder: &str, found: &mut dyn FnMut(Found)) -> io::Result<()> {
         // A missing root is an error, not an empty archive.
         fs::metadata(&self.root)?;
-        let mut found = vec![];
-        let mut folders = vec![folder.to_string()];
-        while let Some(folder) = folders.pop() {
-            let items = match fs::read_dir(self.root.join(&folder)) {
-                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
-                    continue;
-                }
-                items => items?,
+        let items = match fs::read_dir(self.root.join(folder)) {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+                return Ok(());
+            }
+            items => items?,
+        };
+        for item in items {
+            let item = item?;
+            let name = format!("{folder}/{}", item.file_name().to_string_lossy());
+            // A link to a file counts as that file; deleting it removes only the link.
+            let metadata = match fs::metadata(item.path()).or_else(|_| item.metadata()) {
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                metadata => metadata?,
             };
-            for item in items {
-                let item = item?;
-                let name = format!("{folder}/{}", item.file_name().to_string_lossy());
-                // A link to a file counts as that file; deleting it removes only the link.
-                let metadata = match fs::metadata(item.path()).or_else(|_| item.metadata()) {
-                    Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                    metadata => metadata?,
-                };
-                if item.file_type()?.is_dir() && is_recording_folder(&name) {
-                    folders.push(name);
-                } else {
-                    let bytes = metadata.len();
-                    let modified = metadata.modified()?;
-                    let is_file = metadata.is_file();
-                    found.push(Found { name, bytes, modified, is_file });
-                }
+            if item.file_type()?.is_dir() && is_recording_folder(&name) {
+                self.list(&name, found)?;
+            } else {
+                found(Found {
+                    name,
+                    bytes: metadata.len(),
+                    modified: metadata.modified()?,
+                    is_file: metadata.is_file(),
+                });
             }
         }
-        Ok(found)
+        Ok(())
     }
 
     pub(super) fn delete(&self, name: &str) -> io::Result<()> {
@@ -152,6 +150,12 @@ mod tests {
 
     const ENTRY: &str = "recordings/07070707070707070707070707070707/00000001-0123456789ab";
 
+    fn list_entries(directory: &Directory) -> Vec<Found> {
+        let mut found = vec![];
+        directory.list("recordings", &mut |item| found.push(item)).unwrap();
+        found
+    }
+
     #[test]
     fn new_files_inherit_owner_and_mode() {
         for (root_mode, folder_mode, file_mode) in
@@ -178,7 +182,7 @@ mod tests {
         assert!(directory.create(ENTRY, b"first").unwrap());
         assert!(!directory.create(ENTRY, b"second").unwrap());
         assert_eq!(directory.get(ENTRY, None).unwrap(), "first");
-        assert_eq!(directory.list("recordings").unwrap().len(), 1, "a temporary file was left");
+        assert_eq!(list_entries(&directory).len(), 1, "a temporary file was left");
     }
 
     #[test]
@@ -189,7 +193,7 @@ mod tests {
         let folder = Path::new(ENTRY).parent().unwrap();
         fs::create_dir(dir.path().join("recordings")).unwrap();
         symlink(other.path().join(folder), dir.path().join(folder)).unwrap();
-        let found = Directory { root: dir.path().into() }.list("recordings").unwrap();
+        let found = list_entries(&Directory { root: dir.path().into() });
         let found: Vec<_> = found.iter().map(|item| (Path::new(&item.name), item.is_file)).collect();
         assert_eq!(found, [(folder, false)]);
     }

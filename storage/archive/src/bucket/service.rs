@@ -1,7 +1,7 @@
 //! Objects in S3, Google Cloud Storage or Azure Blob Storage.
 
-use super::Found;
 use super::variables::check_environment;
+use super::{Found, ListedObject, Listing};
 use crate::request::{RETRY_TIMEOUT, RequestError, is_interrupted, with_retries};
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -94,16 +94,32 @@ impl Service {
         .await
     }
 
-    pub(super) async fn list(&self, folder: &str) -> Result<Vec<Found>, RequestError> {
+    pub(super) async fn list<T>(
+        &self,
+        folder: &str,
+        keep: fn(ListedObject) -> Option<T>,
+    ) -> Result<Listing<T>, RequestError> {
         let root = self.path("");
         let folder = self.path(folder);
-        let objects = with_retries(|| self.client.list(Some(&folder)).collect::<Result<Vec<_>, _>>()).await?;
-        let found = objects.into_iter().filter_map(|object| {
-            let name = Path::from_iter(object.location.prefix_match(&root)?).to_string();
-            Some(Found { name, bytes: object.size, modified: object.last_modified.into(), is_file: true })
-        });
-        // Web consoles create an empty object to represent a folder.
-        Ok(found.filter(|object| object.name.contains('/')).collect())
+        with_retries(|| async {
+            let mut listing = Listing::new(keep);
+            let mut objects = self.client.list(Some(&folder));
+            while let Some(object) = objects.try_next().await? {
+                let name =
+                    object.location.prefix_match(&root).map(|parts| Path::from_iter(parts).to_string());
+                // Web consoles create an empty object to represent a folder.
+                if let Some(name) = name.filter(|name| name.contains('/')) {
+                    listing.add(Found {
+                        name,
+                        bytes: object.size,
+                        modified: object.last_modified.into(),
+                        is_file: true,
+                    });
+                }
+            }
+            Ok(listing)
+        })
+        .await
     }
 
     pub(super) async fn delete(&self, name: &str) -> Result<(), RequestError> {

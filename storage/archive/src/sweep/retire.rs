@@ -8,20 +8,20 @@
 //! - The archived copy has a part of the recording that the store lacked when it deleted the recording.
 
 use super::{Options, Sweep, SweepReport, Target, Unreferenced};
-use crate::bucket::ListedObject;
 use crate::catalog::Catalog;
 use crate::delete::Evidence;
 use crate::deletion_log::DeletionLog;
-use crate::entries;
+use crate::entries::{self, ListedEntry, PAGE_RECORDINGS};
 use crate::format::{Entry, ManifestSummary, object_number};
 use crate::history::History;
-use crate::names::{EntryName, Name};
+use crate::names::EntryName;
 use crate::objects::Objects;
 use crate::settings::Archive;
 use anyhow::Result;
 use heddle_proto::archive::{Deletion, Extent};
 use heddle_proto::manifest::HOLD;
 use heddle_proto::{RecordingId, v1};
+use heddle_store::wire::TrashScope;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 /// The fields of an entry that a sweep keeps in memory.
@@ -37,6 +37,7 @@ pub(super) struct Summary {
 /// An entry in the bucket.
 pub(super) struct Stored {
     pub name: EntryName,
+    pub bytes: u32,
     /// Whether the entry is old enough to be deleted.
     is_eligible: bool,
     /// The summary, or a description of the entry's damage.
@@ -46,7 +47,9 @@ pub(super) struct Stored {
 /// All entries, divided into those to keep and those to delete.
 #[derive(Default)]
 pub(super) struct Entries {
-    pub kept: Vec<Stored>,
+    pub kept: Vec<ListedEntry>,
+    /// The damage of the first kept entry that cannot be read.
+    pub first_damage: Option<String>,
     /// The objects that kept entries refer to.
     pub kept_objects: HashSet<u64>,
     /// The entries to delete, the oldest of each recording first.
@@ -98,6 +101,7 @@ pub async fn is_deleted(
     let sweep = Sweep { catalog, archive, target: Target::Archive, options: Options::default() };
     let stored = |(name, entry): (&EntryName, &Entry)| Stored {
         name: name.clone(),
+        bytes: 0,
         is_eligible: true,
         summary: Ok(Summary::from_entry(entry)),
     };
@@ -105,41 +109,61 @@ pub async fn is_deleted(
 }
 
 impl Sweep<'_> {
-    /// Reads all entries and decides for each whether it stays. `present` are the data objects that exist.
+    /// Reads all entries and decides for each whether it stays. `is_present` tells whether a data object exists.
     pub(super) async fn sort_entries(
         &self,
-        listed: &[ListedObject],
-        present: &HashSet<u64>,
+        mut listed: Vec<ListedEntry>,
+        is_present: &(dyn Fn(u64) -> bool + Sync),
         log: &DeletionLog,
         swept: &mut SweepReport,
     ) -> Result<Entries> {
-        // A backup logs a deletion however new the entry is, so that a restore does not bring the recording back.
-        let is_eligible =
-            |entry: &&ListedObject| self.target != Target::Archive || entry.age >= self.options.grace_period;
-        let eligible: HashSet<&Name> = listed.iter().filter(is_eligible).map(|entry| &entry.name).collect();
+        listed.sort_unstable();
+        if self.target == Target::Archive {
+            self.report_lost_entries(&listed, swept).await?;
+        }
+        let mut entries = Entries::default();
+        let mut rest = &listed[..];
+        while !rest.is_empty() {
+            let recordings = rest.chunk_by(|a, b| a.recording == b.recording).take(PAGE_RECORDINGS);
+            let page;
+            (page, rest) = rest.split_at(recordings.map(<[_]>::len).sum());
+            self.sort_page(page, is_present, log, &mut entries, swept).await?;
+        }
+        let retired: HashSet<&EntryName> = entries.retired.iter().map(|(entry, _)| &entry.name).collect();
+        listed.retain(|entry| !retired.contains(&entry.name()));
+        Ok(Entries { kept: listed, ..entries })
+    }
+
+    /// Sorts all entries of some recordings into `entries`.
+    async fn sort_page(
+        &self,
+        listed: &[ListedEntry],
+        is_present: &(dyn Fn(u64) -> bool + Sync),
+        log: &DeletionLog,
+        entries: &mut Entries,
+        swept: &mut SweepReport,
+    ) -> Result<()> {
+        let by_name: HashMap<EntryName, &ListedEntry> =
+            listed.iter().map(|entry| (entry.name(), entry)).collect();
         let mut recordings: BTreeMap<RecordingId, Vec<Stored>> = BTreeMap::new();
-        entries::read(&self.archive.bucket, entries::names(listed), |name, entry| {
-            let is_eligible = eligible.contains(&Name::Entry(name.clone()));
+        entries::read(&self.archive.bucket, Vec::from_iter(by_name.keys().cloned()), |name, entry| {
+            let ListedEntry { bytes, age, .. } = *by_name[&name];
+            // A backup logs a deletion however new the entry is, so that a restore does not bring the recording back.
+            let is_eligible = self.target != Target::Archive || age >= self.options.grace_period;
             let summary = entry.map(|entry| Summary::from_entry(&entry));
-            recordings.entry(name.recording).or_default().push(Stored { name, is_eligible, summary });
+            recordings.entry(name.recording).or_default().push(Stored { name, bytes, is_eligible, summary });
         })
         .await?;
         let mut rows = HashMap::new();
-        for row in self.catalog.store.list_with_trash().await? {
+        for row in self.catalog.store.get_many(&Vec::from_iter(recordings.keys().copied())).await? {
             rows.insert(RecordingId::from_slice(&row.recording)?, row);
         }
-
-        if self.target == Target::Archive {
-            self.report_lost_entries(&rows, &recordings, swept).await?;
-        }
-
-        let mut entries = Entries::default();
         for (id, mut generations) in recordings {
             generations.sort_by(|a, b| a.name.cmp(&b.name));
             let Some(newest) = generations.last() else { continue };
             let (retired, evidence) = match rows.get(&id) {
                 Some(row) => (
-                    self.count_replaced(&generations, row, present, swept).await?,
+                    self.count_replaced(&generations, row, is_present, swept).await?,
                     Evidence::VerifiedReplacement,
                 ),
                 None if !newest.is_eligible => (0, Evidence::RecordedDeletion),
@@ -159,11 +183,13 @@ impl Sweep<'_> {
                     }
                 },
             };
-            entries.kept.extend(generations.split_off(retired));
+            for kept in generations.split_off(retired) {
+                entries.kept_objects.extend(kept.objects());
+                entries.first_damage = entries.first_damage.take().or(kept.summary.err());
+            }
             entries.retired.extend(generations.into_iter().map(|entry| (entry, evidence)));
         }
-        entries.kept_objects = entries.kept.iter().flat_map(Stored::objects).collect();
-        Ok(entries)
+        Ok(())
     }
 
     /// Returns how many of a deleted recording's oldest entries are removed now.
@@ -233,19 +259,21 @@ impl Sweep<'_> {
     }
 
     /// Reports the recordings that the store lists as archived but that have no entry in the archive.
-    async fn report_lost_entries(
-        &self,
-        rows: &HashMap<RecordingId, v1::RecordingRow>,
-        listed: &BTreeMap<RecordingId, Vec<Stored>>,
-        swept: &mut SweepReport,
-    ) -> Result<()> {
-        for (id, row) in rows.iter().filter(|(id, row)| row.archived.is_some() && !listed.contains_key(id)) {
-            // List this recording's entries again, because it may have been archived after the first listing.
-            if entries::list_for_recording(&self.archive.bucket, *id).await?.is_empty() {
-                let name = ManifestSummary::from_manifest(&row.manifest).name;
-                swept
-                    .damage
-                    .push(format!("recording {name:?} ({}) is damaged: its entry is missing", id.short()));
+    async fn report_lost_entries(&self, listed: &[ListedEntry], swept: &mut SweepReport) -> Result<()> {
+        let mut pages = self.catalog.store.pages_by_id(Default::default(), TrashScope::Included);
+        while let Some(rows) = pages.next_page().await? {
+            for row in rows.iter().filter(|row| row.archived.is_some()) {
+                let id = RecordingId::from_slice(&row.recording)?;
+                // List this recording's entries again, because it may have been archived after the first listing.
+                if listed.binary_search_by_key(&id, |entry| entry.recording).is_err()
+                    && entries::list_for_recording(&self.archive.bucket, id).await?.is_empty()
+                {
+                    let name = ManifestSummary::from_manifest(&row.manifest).name;
+                    swept.damage.push(format!(
+                        "recording {name:?} ({}) is damaged: its entry is missing",
+                        id.short()
+                    ));
+                }
             }
         }
         Ok(())
@@ -257,7 +285,7 @@ impl Sweep<'_> {
         &self,
         generations: &[Stored],
         row: &v1::RecordingRow,
-        present: &HashSet<u64>,
+        is_present: &(dyn Fn(u64) -> bool + Sync),
         swept: &mut SweepReport,
     ) -> Result<usize> {
         let is_current = |entry: &Stored| {
@@ -272,7 +300,7 @@ impl Sweep<'_> {
                 && !older.summary.as_ref().is_ok_and(|older| current.extent.is_part_of(older.extent))
         };
         let older: Vec<&Stored> = generations[..index].iter().take_while(is_replaceable).collect();
-        if older.is_empty() || !current.objects.iter().all(|object| present.contains(object)) {
+        if older.is_empty() || !current.objects.iter().all(|object| is_present(*object)) {
             return Ok(0);
         }
         // Before deleting the older entries, verify the objects that are new in the current entry. Skip

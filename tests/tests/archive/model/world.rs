@@ -205,6 +205,7 @@ async fn start_cluster(
 ) -> (LocalCluster, Cluster) {
     let mut environment: BTreeMap<_, _> =
         ["replica-1", "node-1"].map(|name| (name.to_string(), objects.environment.clone())).into();
+    environment.get_mut("replica-1").unwrap().push(("HEDDLE_TEST_HOT_ROWS".into(), "8".into()));
     environment.extend(clock.map(|clock| ("coordinator".into(), clock.environment())));
     // Name a dummy program as the node's QEMU, so that the node spends no time probing the installed QEMUs.
     let qemu = vec!["/bin/false".into()];
