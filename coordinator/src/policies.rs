@@ -8,11 +8,11 @@ mod grace;
 pub use grace::GracePeriods;
 
 use heddle_archive::location;
-use heddle_proto::Hash;
 use heddle_proto::archive::Maintenance;
 use heddle_proto::policy::expiry::Retention;
 use heddle_proto::policy::{Policy, PolicySpec, Run, RunResult, Step, StepReport};
 use heddle_proto::view::{PolicyDetails, PolicyView};
+use heddle_proto::{Hash, RecordingId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -44,6 +44,9 @@ pub struct Record {
     /// Whether the deletion limit has stopped a run, and nothing has resolved that since.
     #[serde(default)]
     pub is_deletion_stopped: bool,
+    /// The creation time and id of the recording before which the next run looks for unverified, evicted ones. It is
+    /// `None` until a run has checked all recordings.
+    pub verified_until: Option<(u64, RecordingId)>,
     /// Whether this record only stands for a row that cannot be parsed. Such a record must not be stored.
     #[serde(skip)]
     pub is_unreadable: bool,
@@ -123,6 +126,7 @@ impl Record {
         self.policy = policy;
         self.has_new_settings = true;
         self.archive_backlog = 0;
+        self.verified_until = None;
         self.grace_seconds = grace_seconds;
         true
     }

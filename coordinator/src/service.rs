@@ -19,6 +19,7 @@ mod planner;
 mod policies;
 mod queries;
 mod recorders;
+mod rolling_scan;
 mod rows;
 mod rpc;
 mod scope;

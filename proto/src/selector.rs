@@ -6,6 +6,7 @@
 use crate::units::{self, UnitError};
 use std::collections::HashMap;
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 /// The selector keys whose values are counts. They are fields of recordings, jobs, batches, nodes, replicas,
@@ -233,6 +234,16 @@ impl Selector {
     /// Returns whether any term uses this key.
     pub fn is_about(&self, key: &str) -> bool {
         self.0.iter().any(|term| term.key == key)
+    }
+
+    /// Returns a range that has all numbers which the terms `KEY>N` and `KEY<N` with this key accept.
+    pub fn bounds(&self, key: &str) -> RangeInclusive<u64> {
+        let narrow = |range: RangeInclusive<u64>, term: &Term| match term.test {
+            Test::Above(bound) => bound.max(*range.start())..=*range.end(),
+            Test::Below(bound) => *range.start()..=bound.min(*range.end()),
+            _ => range,
+        };
+        self.0.iter().filter(|term| term.key == key).fold(0..=u64::MAX, narrow)
     }
 
     /// Returns whether [`Selector::labels`] returns every term of this selector. If so, the store can apply

@@ -1,6 +1,6 @@
 //! Warns if a change of policies or labels makes the policies delete recordings sooner.
 
-use crate::catalog::listing::recording_views;
+use crate::catalog::listing::{all_views, recording_views};
 use crate::catalog::recordings::Recording;
 use crate::cluster::Cluster;
 use crate::exit::is_denied;
@@ -8,7 +8,6 @@ use crate::output::units::duration;
 use crate::output::{self, counted, plain};
 use anyhow::{Context, Result};
 use heddle_coordinator_client::Error as ClientError;
-use heddle_coordinator_client::recordings::Listing;
 use heddle_proto::policy::Policy;
 use heddle_proto::policy::expiry::{Lifetime, Retention, lifetime, needs_replay_results, shortened_lifetime};
 use heddle_proto::v1;
@@ -34,8 +33,7 @@ pub async fn all_views_for(cluster: &Cluster, rules: &[Retention]) -> Result<Vec
     if rules.is_empty() {
         return Ok(vec![]);
     }
-    let all = Listing::fetch(&cluster.store, v1::ListRequest::default()).await?;
-    recording_views(cluster, &all.recordings, needs_replay_results(rules)).await
+    all_views(cluster, needs_replay_results(rules)).await
 }
 
 /// Warns about the effect of deleting the policies called `deleted` and setting the policies `set`.

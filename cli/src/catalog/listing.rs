@@ -7,7 +7,8 @@ use crate::exit::{NOTHING, USAGE, coded, is_denied, server_error};
 use crate::output::{self, counted};
 use anyhow::Result;
 use heddle_archive::format::is_current;
-use heddle_coordinator_client::recordings::Listing;
+use heddle_coordinator_client::candidates::Candidates;
+use heddle_coordinator_client::recordings::{Listing, Unreadable};
 use heddle_coordinator_client::{Error as ClientError, Recording};
 use heddle_link::clock::unix_ms;
 use heddle_proto::archive::{BYTES_NOTE, DAMAGED_NOTES, Damaged};
@@ -19,7 +20,8 @@ use heddle_proto::view::{
 };
 use heddle_proto::wire::{ReplicaRole, notes};
 use heddle_proto::{RecordingId, v1};
-use heddle_store::{StoreClient, StoreError, replica_id};
+use heddle_store::wire::{SEARCH_MAX, TrashScope};
+use heddle_store::{StoreClient, replica_id};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::cmp::Ordering;
@@ -28,6 +30,8 @@ use std::time::Duration;
 
 /// The maximum number of recordings to look up one by one. For more recordings, one request fetches all of them.
 const LOOKUPS_MAX: usize = 32;
+/// The same limit if the notes of all recordings need more than one request.
+const LOOKUPS_IN_LARGE_CLUSTER_MAX: usize = 4096;
 
 /// How long a listing waits for replay results that it can do without, in case the coordinator hangs.
 const OPTIONAL_RESULTS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -131,19 +135,23 @@ pub async fn recordings(
     wants_results: bool,
 ) -> Result<Vec<RecordingView>> {
     let Query { name, selector, sort, limit } = *query;
-    // The store can apply the limit only if this process does not sort or filter the list afterwards.
-    let store_can_limit =
-        sort.is_none() && selector.is_none_or(|selector| selector.is_of_labels(&RecordingView::FIELDS));
-    let request = v1::ListRequest {
-        name: name.unwrap_or_default().into(),
-        labels: selector.map(|selector| selector.labels(&RecordingView::FIELDS)).unwrap_or_default(),
-        newest: limit.filter(|_| store_can_limit).unwrap_or_default(),
-        ..Default::default()
-    };
-    let mut views: Vec<_> =
-        stored_recordings(&cluster.store, request).await?.iter().map(recording_view).collect();
     let needs_results = selector.is_some_and(RecordingView::needs_replay_results)
         || sort.is_some_and(|key| RecordingView::RESULT_FIELDS.contains(&key) || key.contains("proved"));
+    let mut views = match name {
+        Some(name) => {
+            let labels = selector.map(|selector| selector.labels(&RecordingView::FIELDS)).unwrap_or_default();
+            let request = v1::ListRequest { name: name.into(), labels, ..Default::default() };
+            stored_recordings(&cluster.store, request).await?.iter().map(recording_view).collect()
+        }
+        None => {
+            // The older recordings matter only if this process sorts them, or cannot yet tell which ones match.
+            let limit = limit.filter(|_| sort.is_none() && !needs_results);
+            let (views, unreadable) =
+                candidates(&cluster.store, selector, unix_ms(), limit, recording_view).await?;
+            warn_about_skipped(views.len(), unreadable)?;
+            views
+        }
+    };
     if needs_results || wants_results || sort.is_some() {
         let patience = if needs_results { Duration::MAX } else { OPTIONAL_RESULTS_TIMEOUT };
         let added = tokio::time::timeout(patience, add_replay_results(cluster, &mut views)).await;
@@ -157,6 +165,47 @@ pub async fn recordings(
         }
     }
     Ok(views)
+}
+
+/// Returns the views of all readable recordings, oldest first, and fetches their replay results if `with_results` is true.
+pub async fn all_views(cluster: &Cluster, with_results: bool) -> Result<Vec<RecordingView>> {
+    let (mut views, _) = candidates(&cluster.store, None, 0, None, recording_view).await?;
+    if with_results {
+        add_replay_results(cluster, &mut views).await?;
+    }
+    Ok(views)
+}
+
+/// Returns the result of `keep` for the recordings that may match a selector, oldest first, and the unreadable ones. With
+/// a limit, stops once that many match.
+pub(super) async fn candidates<T>(
+    store: &StoreClient,
+    selector: Option<&Selector>,
+    now_unix_ms: u64,
+    limit: Option<u32>,
+    keep: impl Fn(&Recording) -> T,
+) -> Result<(Vec<T>, Vec<Unreadable>)> {
+    let selector = selector.cloned().unwrap_or_default();
+    let is_exact = selector.is_of_labels(&RecordingView::FIELDS);
+    let search = v1::SearchRequest { limit: limit.filter(|_| is_exact).unwrap_or(0), ..Default::default() };
+    let mut pages = Candidates::search(store, &selector, search, now_unix_ms).await?;
+    let mut kept = vec![];
+    let mut unreadable = vec![];
+    let mut missing = limit.map_or(usize::MAX, |limit| limit.max(1) as usize);
+    while missing > 0
+        && let Some(listing) = pages.next_page().await?
+    {
+        unreadable.extend(listing.unreadable);
+        for recording in listing.recordings.iter().rev() {
+            if missing > 0 {
+                missing -=
+                    usize::from(limit.is_some() && recording_view(recording).matches(&selector, now_unix_ms));
+                kept.push(keep(recording));
+            }
+        }
+    }
+    kept.reverse();
+    Ok((kept, unreadable))
 }
 
 /// Adds each recording's most recent replay, most recent matching replay, verification and damage to its view.
@@ -191,13 +240,18 @@ async fn recording_notes<T: DeserializeOwned>(
     prefix: &str,
     views: &[RecordingView],
 ) -> Result<HashMap<RecordingId, T>> {
-    let prefixes = match views.len() <= LOOKUPS_MAX {
-        true => views.iter().map(|view| format!("{prefix}{}", view.id)).collect(),
-        false => vec![prefix.to_string()],
-    };
+    let catalog = cluster.catalog();
     let mut notes = vec![];
+    // In a large cluster, looking more recordings up is still faster than reading all notes.
+    let is_all = views.len() > LOOKUPS_IN_LARGE_CLUSTER_MAX
+        || views.len() > LOOKUPS_MAX && !catalog.has_many_notes(prefix).await.map_err(readable_error)?;
+    let prefixes = if is_all {
+        vec![prefix.into()]
+    } else {
+        Vec::from_iter(views.iter().map(|view| format!("{prefix}{}", view.id)))
+    };
     for prefix in prefixes {
-        notes.extend(cluster.catalog().notes(&prefix).await.map_err(readable_error)?);
+        notes.extend(catalog.notes(&prefix).await.map_err(readable_error)?);
     }
     let parse = |note: &v1::NoteRequest| {
         Some((note.key.strip_prefix(prefix)?.parse().ok()?, serde_json::from_slice(&note.value).ok()?))
@@ -252,25 +306,17 @@ async fn jobs_in_batch(cluster: &Cluster, batch: &str) -> Result<Vec<v1::JobRow>
     }
 }
 
-/// Returns the names of these recordings, and possibly of others. Deleted and unreadable recordings are
-/// omitted.
+/// Returns the names of these recordings. Deleted and unreadable recordings are omitted.
 async fn recording_names(
     store: &StoreClient,
     ids: BTreeSet<RecordingId>,
 ) -> Result<HashMap<RecordingId, String>> {
-    let mut found = vec![];
-    if ids.len() > LOOKUPS_MAX {
-        found = stored_recordings(store, v1::ListRequest::default()).await?;
-    } else {
-        for id in ids {
-            match store.get(id).await {
-                Ok(row) => found.extend(Recording::from_row(row).ok()),
-                Err(StoreError::NotFound(_) | StoreError::Corrupt(_)) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
+    let mut names = HashMap::new();
+    for ids in Vec::from_iter(ids).chunks(SEARCH_MAX) {
+        let found = store.get_many(ids).await?.into_iter().filter_map(|row| Recording::from_row(row).ok());
+        names.extend(found.map(|recording| (recording.id(), recording.manifest.name)));
     }
-    Ok(found.into_iter().map(|recording| (recording.id(), recording.manifest.name)).collect())
+    Ok(names)
 }
 
 /// Returns all batches that the coordinator knows.
@@ -339,28 +385,39 @@ pub async fn archives(cluster: &Cluster) -> Result<Vec<ArchiveView>> {
     let catalog = cluster.catalog();
     let Some(settings) = catalog.settings().await.map_err(readable_error)? else { return Ok(vec![]) };
     let probe = archive::probe(cluster, v1::ProbeArchiveRequest::default()).await?;
-    let rows = cluster.store.list().await?;
-    let archived = || rows.iter().filter_map(|row| Some((row, row.archived.as_ref()?)));
     let notes = catalog.notes(DAMAGED_NOTES).await.map_err(readable_error)?;
     let damaged: BTreeSet<RecordingId> =
         notes.iter().filter_map(|note| note.key.strip_prefix(DAMAGED_NOTES)?.parse().ok()).collect();
-    // The note of a deleted recording remains for a while, so count the recordings instead of the notes.
-    let archived_ids = archived().filter_map(|(row, _)| RecordingId::from_slice(&row.recording).ok());
-    Ok(vec![ArchiveView {
+    let mut view = ArchiveView {
         name: settings.url,
         state: probe.state,
         error: Some(probe.error).filter(|error| !error.is_empty()),
-        recordings: archived().count(),
-        out_of_date: archived().filter(|(row, _)| !is_current(row)).count(),
-        evicted: archived().filter(|(_, archived)| archived.shelved).count(),
-        damaged: archived_ids.filter(|id| damaged.contains(id)).count(),
+        recordings: 0,
+        out_of_date: 0,
+        evicted: 0,
+        damaged: 0,
         bytes: catalog.note(BYTES_NOTE).await.map_err(readable_error)?,
-        not_archived: rows.len() - archived().count(),
+        not_archived: 0,
         owner: settings.owner,
         epoch: settings.epoch,
         bytes_per_second: settings.bytes_per_second,
         quota_bytes: settings.quota_bytes,
-    }])
+    };
+    let mut pages = cluster.store.pages_by_id(Default::default(), TrashScope::Excluded);
+    while let Some(rows) = pages.next_page().await? {
+        for row in &rows {
+            let Some(archived) = &row.archived else {
+                view.not_archived += 1;
+                continue;
+            };
+            view.recordings += 1;
+            view.out_of_date += usize::from(!is_current(row));
+            view.evicted += usize::from(archived.shelved);
+            // The note of a deleted recording remains for a while, so count the recordings instead of the notes.
+            view.damaged += usize::from(damaged.contains(&RecordingId::from_slice(&row.recording)?));
+        }
+    }
+    Ok(vec![view])
 }
 
 /// Returns the readable recordings that match a request, oldest first, and warns about unreadable ones.
@@ -373,12 +430,28 @@ pub async fn stored_recordings(store: &StoreClient, request: v1::ListRequest) ->
 /// Prints a warning if some recordings are unreadable. Fails if all of the requested recordings are unreadable.
 pub(super) fn warn_about_unreadable(listing: Listing) -> Result<Listing> {
     let listing = listing.require_readable()?;
-    if let Some(first) = listing.unreadable.first() {
-        let skipped = listing.unreadable.len();
-        let total = counted(listing.recordings.len() + skipped, "recording");
-        eprintln!("heddle: skipping {skipped} of {total}: {}", first.error);
-    }
+    print_skipped(listing.recordings.len(), &listing.unreadable);
     Ok(listing)
+}
+
+/// Like [`warn_about_unreadable`], for a search without a name that has found `readable` recordings.
+pub(super) fn warn_about_skipped(readable: usize, mut unreadable: Vec<Unreadable>) -> Result<()> {
+    if readable == 0 && !unreadable.is_empty() {
+        return Err(unreadable.swap_remove(0).error.into());
+    }
+    print_skipped(readable, &unreadable);
+    Ok(())
+}
+
+fn print_skipped(readable: usize, unreadable: &[Unreadable]) {
+    if let Some(first) = unreadable.first() {
+        let skipped = unreadable.len();
+        eprintln!(
+            "heddle: skipping {skipped} of {}: {}",
+            counted(readable + skipped, "recording"),
+            first.error
+        );
+    }
 }
 
 #[cfg(test)]

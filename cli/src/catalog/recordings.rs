@@ -2,7 +2,7 @@
 
 use crate::args::Format;
 use crate::catalog::listing::{
-    Query, recording_view, recording_views, stored_recordings, warn_about_unreadable,
+    Query, candidates, recording_view, recording_views, warn_about_skipped, warn_about_unreadable,
 };
 use crate::catalog::selection::{self, Purpose};
 use crate::cluster::Cluster;
@@ -55,12 +55,13 @@ pub(crate) async fn selected_for(
     selector: &Selector,
     purpose: Purpose,
 ) -> Result<Vec<Recording>> {
-    let request = v1::ListRequest { labels: selector.labels(&RecordingView::FIELDS), ..Default::default() };
-    let mut list = stored_recordings(&cluster.store, request).await?;
+    let now = purpose.unix_ms(cluster).await?;
+    let (mut list, unreadable) =
+        candidates(&cluster.store, Some(selector), now, None, Recording::clone).await?;
+    warn_about_skipped(list.len(), unreadable)?;
     let views = recording_views(cluster, &list, RecordingView::needs_replay_results(selector)).await?;
     selection::check(cluster, &Query { selector: Some(selector), ..Query::default() }, &views, purpose)
         .await?;
-    let now = purpose.unix_ms(cluster).await?;
     let mut views = views.iter();
     list.retain(|_| views.next().is_some_and(|view| view.matches(selector, now)));
     if matches!(purpose, Purpose::Delete | Purpose::Retention { deletes: true }) {

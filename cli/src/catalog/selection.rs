@@ -10,10 +10,8 @@ use crate::output::{self, plain, quoted};
 use anyhow::Result;
 pub use heddle_coordinator::selection::Selectable;
 use heddle_coordinator::selection::{Diagnosis, Severity, is_beyond_doubt};
-use heddle_coordinator_client::recordings::Listing;
 use heddle_link::clock::unix_ms;
 use heddle_proto::selector::Selector;
-use heddle_proto::v1;
 use heddle_proto::view::{
     ArchiveView, BatchView, JobView, NodeView, PolicyDetails, RecordingView, ReplicaView, ShardView,
     TrashedView,
@@ -29,14 +27,14 @@ pub trait Listed: Selectable {
 
 impl Listed for RecordingView {
     async fn fetch_unfiltered(cluster: &Cluster, query: &Query<'_>) -> Result<Option<Vec<Self>>> {
-        // The store filters a listing by the name and by the selector's labels.
-        let has_labels = |selector: &Selector| !selector.labels(&RecordingView::FIELDS).is_empty();
-        if query.name.is_none() && !query.selector.is_some_and(has_labels) {
+        // The store filters a listing by the name and by some of the selector's terms, and a limit ends it early.
+        let is_indexed = |selector: &Selector| !selector.labels(&[]).is_empty() || selector.is_about("age");
+        if query.name.is_none() && query.limit.is_none() && !query.selector.is_some_and(is_indexed) {
             return Ok(None);
         }
-        let all = Listing::fetch(&cluster.store, v1::ListRequest::default()).await?;
-        let with_results = query.selector.is_some_and(RecordingView::needs_replay_results);
-        Ok(Some(listing::recording_views(cluster, &all.recordings, with_results).await?))
+        listing::all_views(cluster, query.selector.is_some_and(RecordingView::needs_replay_results))
+            .await
+            .map(Some)
     }
 }
 

@@ -11,6 +11,7 @@
 #![forbid(unsafe_code)]
 
 pub mod batches;
+pub mod candidates;
 mod error;
 pub mod findings;
 mod follow;

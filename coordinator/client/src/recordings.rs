@@ -9,6 +9,8 @@ use serde_json::Value;
 
 /// The minimum number of hex digits that select a recording by its id. Shorter text is only compared with names.
 const ID_PREFIX_MIN: usize = 4;
+/// The number of recordings with one name that are read in order to find the newest.
+const NEWEST_NAMED: u32 = 16;
 
 /// A recording in the store, with its decoded manifest.
 #[derive(Clone)]
@@ -73,10 +75,15 @@ impl Listing {
         request: v1::ListRequest,
         scope: TrashScope,
     ) -> Result<Listing> {
+        let name = request.name.clone();
+        Listing::from_rows(store.find_in(request, scope).await?, &name, scope)
+    }
+
+    /// Decodes the rows that the store returned for a request with this name, which may be empty, and this scope.
+    pub fn from_rows(rows: Vec<v1::RecordingRow>, name: &str, scope: TrashScope) -> Result<Listing> {
         let mut recordings = vec![];
         let mut unreadable = vec![];
-        let name = request.name.clone();
-        for row in store.find_in(request, scope).await? {
+        for row in rows {
             let id = RecordingId::from_slice(&row.recording)?;
             let manifest = row.manifest.clone();
             match Recording::from_row(row) {
@@ -89,7 +96,7 @@ impl Listing {
                     // Read the name from the raw JSON, which works even for a manifest from a newer release.
                     let has_name =
                         || serde_json::from_slice::<Value>(&manifest).is_ok_and(|json| json["name"] == name);
-                    let is_requested = name.is_empty() || is_id_prefix(&name, id) || has_name();
+                    let is_requested = name.is_empty() || is_id_prefix(name, id) || has_name();
                     unreadable.push(Unreadable { id, error, is_requested });
                 }
             }
@@ -99,9 +106,20 @@ impl Listing {
         Ok(Listing { recordings, unreadable })
     }
 
-    /// Lists the recordings that have `name` as their name or as a prefix of their id.
+    /// Lists the newest recordings that have `name` as their name, and those that have it as a prefix of their id.
     pub async fn fetch_named(store: &StoreClient, name: &str) -> Result<Listing> {
-        Listing::fetch(store, v1::ListRequest { name: name.into(), ..Default::default() }).await
+        Listing::fetch_newest(store, v1::ListRequest { name: name.into(), ..Default::default() }).await
+    }
+
+    /// Like [`Listing::fetch`] for a request with a name, but may leave out the older recordings with that name.
+    pub async fn fetch_newest(store: &StoreClient, request: v1::ListRequest) -> Result<Listing> {
+        let newest =
+            Listing::fetch(store, v1::ListRequest { newest: NEWEST_NAMED, ..request.clone() }).await?;
+        // The store also counts recordings that it then leaves out, such as those with this value in a label `name`.
+        match newest.recordings.iter().any(|recording| recording.manifest.name == request.name) {
+            true => Ok(newest),
+            false => Listing::fetch(store, request).await,
+        }
     }
 
     /// Returns an error if the request matches only unreadable recordings. If it also matches a readable

@@ -202,7 +202,12 @@ impl Entry {
 
     /// Creates an entry for an archive job, which needs a node with access to the archive but no emulator.
     pub fn for_archive(recording: &Recording) -> Entry {
-        Entry::without_emulator(recording.id(), ARCHIVER)
+        Entry::for_archive_by_id(recording.id())
+    }
+
+    /// Like [`Entry::for_archive`], for a caller that has only the recording's id.
+    pub fn for_archive_by_id(recording: RecordingId) -> Entry {
+        Entry::without_emulator(recording, ARCHIVER)
     }
 
     /// Creates an entry for a maintenance job. A job that concerns no single recording uses the default id.

@@ -233,16 +233,11 @@ impl Metrics {
 
     /// Adds the rows whose keys consist of `prefix` and a recording's id to the summary.
     async fn load_notes(&self, prefix: &str) -> Result<(), Status> {
-        let mut after = String::new();
-        loop {
-            let (mut rows, has_more) =
-                self.store.meta_page(prefix, &after).await.map_err(store_unavailable)?;
+        let mut pages = self.store.meta_pages(prefix);
+        while let Some(rows) = pages.next_page().await.map_err(store_unavailable)? {
             self.commits.note_summary().lock().load(&rows, unix_ms());
-            match rows.pop() {
-                Some(last) if has_more => after = last.key,
-                _ => return Ok(()),
-            }
         }
+        Ok(())
     }
 }
 

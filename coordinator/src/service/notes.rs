@@ -3,6 +3,7 @@
 
 use super::commits::Commits;
 use super::policies::Policies;
+use super::rolling_scan::RollingScan;
 use super::scope::{out_of_scope, read_scope};
 use super::stored_notes::{Dated, KEY, NOTE_BYTES_MAX, row_key};
 use super::stored_recordings::read_recording;
@@ -44,11 +45,12 @@ pub(super) struct Notes {
     store: StoreClient,
     commits: Commits,
     policies: Arc<Policies>,
+    sweep: RollingScan,
 }
 
 impl Notes {
     pub(super) fn new(store: StoreClient, commits: Commits, policies: Arc<Policies>) -> Notes {
-        Notes { store, commits, policies }
+        Notes { store, commits, policies, sweep: RollingScan::default() }
     }
 
     pub(super) async fn write_note(&self, caller: &Caller, note: v1::NoteRequest) -> Result<(), Status> {
@@ -135,45 +137,16 @@ impl Notes {
     /// Deletes old notes about recordings that no longer exist. Replay and audit results expire after `days`
     /// days. Records of deletions and of removed legal holds expire after [`DELETION_DAYS`] days.
     pub(super) async fn sweep_notes(&self, days: u32) -> Result<(), Status> {
-        let mut stored: Option<HashSet<Vec<u8>>> = None;
         let results = RECORDING_PREFIXES.map(|prefix| (prefix, days));
         let deletions = [DELETED_NOTES, RELEASED_NOTES].map(|prefix| (prefix, DELETION_DAYS));
         for (prefix, days) in results.into_iter().chain(deletions) {
             let oldest = unix_ms().saturating_sub(u64::from(days) * DAY_MS);
-            let mut after = String::new();
-            loop {
-                let (rows, more) = self
-                    .store
-                    .meta_page(&format!("{KEY}{prefix}"), &after)
-                    .await
-                    .map_err(store_unavailable)?;
-                after = rows.last().map(|row| row.key.clone()).unwrap_or_default();
-                let dated =
-                    |row: v1::MetaRow| Some((serde_json::from_slice::<Dated>(&row.value).ok()?, row.key));
-                let mut old: Vec<_> = rows
-                    .into_iter()
-                    .filter_map(dated)
-                    .filter(|(dated, _)| dated.at_unix_ms < oldest)
-                    .collect();
-                if !old.is_empty() && stored.is_none() {
-                    stored = Some(
-                        self.store
-                            .list_with_trash()
-                            .await
-                            .map_err(store_unavailable)?
-                            .iter()
-                            .map(|row| row.recording.to_vec())
-                            .collect(),
-                    );
-                }
-                old.retain(|(dated, _)| {
-                    stored.as_ref().is_some_and(|all| !all.contains(&dated.recording.0[..]))
-                });
-                self.commits.written(self.commits.delete(old.into_iter().map(|(_, key)| key))).await?;
-                if !more || after.is_empty() {
-                    break;
-                }
-            }
+            let if_old = |row: &v1::MetaRow| {
+                let dated = serde_json::from_slice::<Dated>(&row.value).ok()?;
+                (dated.at_unix_ms < oldest).then_some(dated.recording)
+            };
+            let expired = self.sweep.orphans(&self.store, &row_key(prefix), if_old).await?;
+            self.commits.written(self.commits.delete(expired.into_iter())).await?;
         }
         Ok(())
     }

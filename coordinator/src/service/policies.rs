@@ -70,7 +70,6 @@ pub(super) struct Policies {
     jobs: Arc<Jobs>,
     dispatcher: Arc<Dispatcher>,
     submitter: Arc<Submitter>,
-    selection: Selection,
     records: Mutex<BTreeMap<String, Record>>,
     /// The reasons why steps wait for a node before they start their batches, by batch id.
     waiting: Mutex<BTreeMap<String, String>>,
@@ -88,7 +87,6 @@ impl Policies {
         submitter: Arc<Submitter>,
     ) -> Policies {
         Policies {
-            selection: Selection::new(store.clone(), jobs.clone()),
             store,
             commits,
             stop,
@@ -225,6 +223,10 @@ impl Policies {
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
+    }
+
+    fn selection(&self) -> Selection {
+        Selection::new(self.store.clone(), self.jobs.clone())
     }
 
     fn stored_policies(&self) -> Vec<Record> {

@@ -9,6 +9,7 @@ use heddle_proto::run::{GuestPlan, TEMPLATE};
 use heddle_proto::wire::JobKind;
 use heddle_proto::{Manifest, RecordingId, v1, verification};
 use heddle_store::StoreClient;
+use heddle_store::wire::TrashScope;
 use std::collections::{BTreeMap, HashSet};
 use tonic::Status;
 
@@ -90,13 +91,18 @@ pub(super) fn may_see_batch(caller: &Caller, row: &v1::BatchRow) -> bool {
 pub(super) async fn read_scope(store: &StoreClient, caller: &Caller) -> Result<Scope, Status> {
     let Some(only) = caller.only() else { return Ok(None) };
     let labels = only.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
-    let rows = store.find(v1::ListRequest { labels, ..Default::default() }).await;
-    let rows = rows.map_err(store_unavailable)?;
-    // Check the labels again here. If the store cannot read a recording's manifest, it lists that
-    // recording regardless of the label filter.
-    let manifests = rows.iter().filter_map(|row| Manifest::decode(&row.manifest).ok());
-    let visible = manifests.filter(|manifest| caller.may(&manifest.labels).is_ok());
-    Ok(Some(visible.map(|manifest| manifest.id).collect()))
+    let mut pages =
+        store.pages_by_age(v1::SearchRequest { labels, ..Default::default() }, TrashScope::Excluded);
+    let mut scope = HashSet::new();
+    while let Some(rows) = pages.next_page().await.map_err(store_unavailable)? {
+        // Check the labels again here. If the store cannot read a recording's manifest, it lists that
+        // recording regardless of the label filter.
+        let manifests = rows.iter().filter_map(|row| Manifest::decode(&row.manifest).ok());
+        scope.extend(
+            manifests.filter(|manifest| caller.may(&manifest.labels).is_ok()).map(|manifest| manifest.id),
+        );
+    }
+    Ok(Some(scope))
 }
 
 /// Returns the error for a label-scoped caller that asks for a note about all recordings.

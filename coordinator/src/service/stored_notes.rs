@@ -10,10 +10,10 @@ use heddle_proto::view::RecordingView;
 use heddle_proto::wire::notes::{LAST_MATCH, LAST_REPLAY, SERIAL, VERIFIED};
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
+use heddle_store::wire::SEARCH_MAX;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
-use tokio::task::JoinSet;
 use tonic::Status;
 
 /// The key prefix of the store's rows that hold notes.
@@ -21,8 +21,6 @@ pub(super) const KEY: &str = "note/";
 /// The maximum size of a note. A batch's findings that exceed it are computed again for each request, and cannot be
 /// accepted.
 pub(super) const NOTE_BYTES_MAX: usize = 4 << 20;
-/// The maximum number of recordings whose notes are read one by one. For more, all notes are read.
-const LOOKUPS_MAX: usize = 256;
 /// The number of days after which faulty snapshots are tried again, in case their failure was an accident.
 const SERIAL_DAYS: u64 = 7;
 
@@ -70,7 +68,6 @@ pub(super) async fn serial_recordings(
     store: &StoreClient,
     ids: &[RecordingId],
 ) -> Result<HashSet<RecordingId>, Status> {
-    let ids = (ids.len() <= LOOKUPS_MAX).then_some(ids);
     let notes = notes_about::<Dated>(store, SERIAL, ids).await?.into_values();
     let is_recent = |note: &Dated| unix_ms().abs_diff(note.at_unix_ms) < SERIAL_DAYS * DAY_MS;
     Ok(notes.filter(is_recent).map(|note| note.recording).collect())
@@ -81,8 +78,7 @@ pub(super) async fn add_replay_results(
     store: &StoreClient,
     views: Vec<&mut RecordingView>,
 ) -> Result<(), Status> {
-    let ids = Vec::from_iter(views.iter().map(|view| view.id));
-    let ids = (ids.len() <= LOOKUPS_MAX).then_some(&ids[..]);
+    let ids = &Vec::from_iter(views.iter().map(|view| view.id));
     let replays = notes_about(store, LAST_REPLAY, ids).await?;
     let matches = notes_about(store, LAST_MATCH, ids).await?;
     let verifications = notes_about(store, VERIFIED, ids).await?;
@@ -100,28 +96,32 @@ pub(super) async fn recording_notes<T: DeserializeOwned>(
     store: &StoreClient,
     prefix: &str,
 ) -> Result<HashMap<RecordingId, T>, Status> {
-    notes_about(store, prefix, None).await
+    let prefix = row_key(prefix);
+    Ok(parse_notes(&prefix, &store.meta_scan(&prefix).await.map_err(store_unavailable)?).collect())
 }
 
-/// Like [`recording_notes`], but with `ids`, reads only the notes about those recordings.
-async fn notes_about<T: DeserializeOwned>(
+/// Like [`recording_notes`], but reads only the notes about these recordings.
+pub(super) async fn notes_about<T: DeserializeOwned>(
     store: &StoreClient,
     prefix: &str,
-    ids: Option<&[RecordingId]>,
+    ids: &[RecordingId],
 ) -> Result<HashMap<RecordingId, T>, Status> {
     let prefix = row_key(prefix);
-    let mut scans = JoinSet::new();
-    for key in ids.map_or(vec![prefix.clone()], |ids| ids.iter().map(|id| format!("{prefix}{id}")).collect())
-    {
-        let store = store.clone();
-        scans.spawn(async move { store.meta_scan(&key).await });
+    let mut notes = HashMap::new();
+    for ids in ids.chunks(SEARCH_MAX) {
+        let keys = Vec::from_iter(ids.iter().map(|id| format!("{prefix}{id}")));
+        notes.extend(parse_notes(&prefix, &store.meta_get(&keys).await.map_err(store_unavailable)?));
     }
-    let rows =
-        scans.join_all().await.into_iter().collect::<Result<Vec<_>, _>>().map_err(store_unavailable)?;
-    let parse = |row: &v1::MetaRow| {
-        Some((row.key.strip_prefix(&prefix)?.parse().ok()?, serde_json::from_slice(&row.value).ok()?))
-    };
-    Ok(rows.iter().flatten().filter_map(parse).collect())
+    Ok(notes)
+}
+
+fn parse_notes<T: DeserializeOwned>(
+    prefix: &str,
+    rows: &[v1::MetaRow],
+) -> impl Iterator<Item = (RecordingId, T)> {
+    rows.iter().filter_map(move |row| {
+        Some((row.key.strip_prefix(prefix)?.parse().ok()?, serde_json::from_slice(&row.value).ok()?))
+    })
 }
 
 /// Returns the value of the row with exactly this key.

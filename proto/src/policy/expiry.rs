@@ -16,7 +16,7 @@ use crate::selectable::View;
 use crate::selector::Selector;
 use crate::trash::GRACE_SECONDS;
 use crate::wire::RecordingState;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A rule that deletes recordings by age. A paused policy is such a rule too.
 #[derive(Clone, Debug, PartialEq)]
@@ -51,6 +51,24 @@ pub struct Expiry {
     pub deleted: BTreeMap<RecordingId, u64>,
     /// Another policy whose deletion limit keeps some of `expired`, and the number of its own expired recordings.
     pub stopped_by: Option<(String, u64)>,
+}
+
+/// The numbers on which a rule's deletion limit depends.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Tally {
+    /// The number of finished recordings that the rule selects.
+    pub selected: u64,
+    /// The number of those that no policy keeps any longer.
+    pub expired: u64,
+}
+
+/// The expired recordings of a rule. With [`Tally`], this lets a caller decide without holding all recordings.
+#[derive(Clone, Debug, Default)]
+pub struct Expired {
+    ids: Vec<RecordingId>,
+    /// The same recordings, by the positions of the policies that select them.
+    by_policies: BTreeMap<Vec<usize>, Vec<RecordingId>>,
 }
 
 impl Retention {
@@ -115,19 +133,12 @@ impl Retention {
         self.needed_labels.iter().all(|key| recording.labels.contains_key(*key))
     }
 
-    /// Returns the number of recordings that the rule selects, and those of them that are past their lifetimes.
-    fn find_expired<'r>(
-        &self,
-        recordings: &[(&'r RecordingView, bool)],
-        now_unix_ms: u64,
-    ) -> (u64, Vec<&'r RecordingView>) {
-        let mut selected = 0;
-        let mut expired = vec![];
-        for (recording, is_expired) in recordings.iter().filter(|(view, _)| self.selects(view, now_unix_ms)) {
-            selected += 1;
-            expired.extend((*is_expired && self.may_delete(recording)).then_some(*recording));
-        }
-        (selected, expired)
+    /// Returns an age in seconds that every expired recording of this rule exceeds, or `None` if the rule is unreadable.
+    pub fn shortest_lifetime(&self, policies: &[Retention]) -> Option<u64> {
+        let terms = self.selector.terms();
+        let wider =
+            policies.iter().filter(|other| other.selector.terms().iter().all(|term| terms.contains(term)));
+        self.seconds().map(|own| wider.filter_map(Retention::seconds).fold(own, u64::max))
     }
 
     /// Returns the number of recordings that a run may delete without a confirmation. After a stop, the policy's share
@@ -168,44 +179,21 @@ impl Expiry {
         confirmed: u64,
         now_unix_ms: u64,
     ) -> Expiry {
-        let with_expiry = |extra: Option<&Retention>| {
-            Vec::from_iter(recordings.iter().map(|recording| {
-                let lifetime = lifetime(policies.iter().chain(extra), recording, now_unix_ms);
-                (recording, lifetime.is_some_and(|lifetime| lifetime.is_over(recording, now_unix_ms)))
-            }))
-        };
-        let (selected, mut deleted) = rule.find_expired(&with_expiry(Some(rule)), now_unix_ms);
-        let confirmed_limit = rule.confirmed_limit(selected, confirmed);
-        let mut expiry = Expiry {
-            selected,
-            expired: deleted.iter().map(|recording| recording.id).collect(),
-            limit: rule.unconfirmed_limit(selected).max(confirmed_limit),
-            ..Expiry::default()
-        };
-        if expiry.exceeds_limit() {
-            return expiry;
-        }
-        // A confirmation overrides the limits of all policies. Two stopped policies could otherwise block each other.
-        if deleted.len() as u64 > confirmed_limit {
-            let under_policies = with_expiry(None);
-            for other in policies.iter().filter(|other| other.name() != rule.name()) {
-                let (selected, expired) = other.find_expired(&under_policies, now_unix_ms);
-                let count = expired.len() as u64;
-                let before = deleted.len();
-                if count > other.unconfirmed_limit(selected) {
-                    deleted.retain(|recording| !other.selects(recording, now_unix_ms));
-                }
-                if deleted.len() < before {
-                    expiry.stopped_by.get_or_insert((other.name().into(), count));
-                }
+        let mut expired = Expired::default();
+        let mut own = Tally::default();
+        for recording in recordings {
+            if own.add(rule, policies, recording, now_unix_ms) {
+                expired.add(policies, recording, now_unix_ms);
             }
         }
-        let with_grace = |recording: &&RecordingView| {
-            let selecting = policies.iter().chain([rule]).filter(|rule| rule.selects(recording, now_unix_ms));
-            let periods = selecting.map(|rule| rule.policy.grace_seconds.unwrap_or(GRACE_SECONDS));
-            (recording.id, periods.max().unwrap_or(GRACE_SECONDS))
-        };
-        Expiry { deleted: deleted.iter().map(with_grace).collect(), ..expiry }
+        let mut others = BTreeMap::<&str, Tally>::new();
+        for other in expired.other_policies(rule, policies) {
+            let tally = others.entry(other.name()).or_default();
+            for recording in recordings {
+                tally.add(other, policies, recording, now_unix_ms);
+            }
+        }
+        expired.decide(rule, policies, own, &others, confirmed)
     }
 
     /// Returns whether the rule's own deletion limit stops the run.
@@ -222,6 +210,86 @@ impl Expiry {
              `heddle policy run {policy} --confirm-delete {count}`",
             self.expired.len() - self.deleted.len()
         ))
+    }
+}
+
+impl Tally {
+    /// Counts a recording for `rule`, and returns whether it has expired.
+    pub fn add(
+        &mut self,
+        rule: &Retention,
+        policies: &[Retention],
+        recording: &RecordingView,
+        now_unix_ms: u64,
+    ) -> bool {
+        if !rule.selects(recording, now_unix_ms) {
+            return false;
+        }
+        let lifetime = lifetime(policies.iter().chain([rule]), recording, now_unix_ms);
+        let is_expired =
+            rule.may_delete(recording) && lifetime.is_some_and(|one| one.is_over(recording, now_unix_ms));
+        self.selected += 1;
+        self.expired += u64::from(is_expired);
+        is_expired
+    }
+
+    /// Returns whether the rule may delete the expired recordings unconfirmed. More unexpired recordings then change
+    /// no decision.
+    pub fn is_within_limit_of(self, rule: &Retention) -> bool {
+        self.expired <= rule.unconfirmed_limit(self.selected)
+    }
+}
+
+impl Expired {
+    /// Adds a recording that has expired.
+    pub fn add(&mut self, policies: &[Retention], recording: &RecordingView, now_unix_ms: u64) {
+        let selecting = (0..policies.len()).filter(|at| policies[*at].selects(recording, now_unix_ms));
+        self.by_policies.entry(selecting.collect()).or_default().push(recording.id);
+        self.ids.push(recording.id);
+    }
+
+    /// Returns the policies other than `rule` whose limits may keep some of the recordings.
+    pub fn other_policies<'a>(&self, rule: &Retention, policies: &'a [Retention]) -> Vec<&'a Retention> {
+        let selecting = BTreeSet::from_iter(self.by_policies.keys().flatten());
+        selecting.into_iter().map(|at| &policies[*at]).filter(|other| other.name() != rule.name()).collect()
+    }
+
+    /// Like [`Expiry::decide`]. `own` is the tally of `rule`, and `others` has those of [`Expired::other_policies`].
+    pub fn decide(
+        self,
+        rule: &Retention,
+        policies: &[Retention],
+        own: Tally,
+        others: &BTreeMap<&str, Tally>,
+        confirmed: u64,
+    ) -> Expiry {
+        let Expired { ids, mut by_policies } = self;
+        let confirmed_limit = rule.confirmed_limit(own.selected, confirmed);
+        let limit = rule.unconfirmed_limit(own.selected).max(confirmed_limit);
+        let mut expiry = Expiry { selected: own.selected, expired: ids, limit, ..Expiry::default() };
+        if expiry.exceeds_limit() {
+            return expiry;
+        }
+        // A confirmation overrides the limits of all policies. Two stopped policies could otherwise block each other.
+        if expiry.expired.len() as u64 > confirmed_limit {
+            for (at, other) in policies.iter().enumerate() {
+                let Some(tally) = others.get(other.name()).filter(|tally| !tally.is_within_limit_of(other))
+                else {
+                    continue;
+                };
+                let before = by_policies.len();
+                by_policies.retain(|selecting, _| !selecting.contains(&at));
+                if by_policies.len() < before {
+                    expiry.stopped_by.get_or_insert((other.name().into(), tally.expired));
+                }
+            }
+        }
+        for (selecting, ids) in by_policies {
+            let rules = selecting.iter().map(|at| &policies[*at]).chain([rule]);
+            let grace = rules.map(|rule| rule.policy.grace_seconds.unwrap_or(GRACE_SECONDS)).max();
+            expiry.deleted.extend(ids.into_iter().map(|id| (id, grace.unwrap_or(GRACE_SECONDS))));
+        }
+        expiry
     }
 }
 

@@ -28,7 +28,7 @@ pub async fn show_progress(
         let mut index = 0;
         let mut partial_bytes = 0;
         while let Some(&(id, bytes)) = waiting.get(index).filter(|_| index < POLLED_MAX) {
-            let cost = async { Cost::measure(store, &store.get(id).await?, |_| true).await };
+            let cost = async { Cost::measure(store, &store.get(id).await?).await };
             // Ignore errors here, because the batch that transfers the recordings reports them.
             match cost.await.map_or(0, |cost| cost.moved_by(step)) {
                 0 => finished_bytes += waiting.remove(index).map_or(0, |(_, bytes)| bytes),

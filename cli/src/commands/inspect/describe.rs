@@ -58,7 +58,7 @@ async fn recording(cluster: &Cluster, name: &str) -> Result<RecordingDetails> {
     };
     let recording = recordings::find(&cluster.store, name).await?;
     let mut details = RecordingDetails::new(summary, &recording.row, &recording.manifest);
-    match Cost::measure(&cluster.store, &recording.row, |_| true).await {
+    match Cost::measure(&cluster.store, &recording.row).await {
         Ok(cost) => {
             details.bytes_local = Some(cost.local);
             details.bytes_archive_only = Some(cost.archive_only);

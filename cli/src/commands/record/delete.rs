@@ -13,7 +13,7 @@ use crate::process::signals::shutdown_signal;
 use anyhow::Result;
 use heddle_coordinator_client::recordings::Listing;
 use heddle_node::cache::Cache;
-use heddle_proto::RecordingId;
+use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -99,7 +99,7 @@ enum Target {
 }
 
 async fn find_target(store: &StoreClient, name: &str) -> Result<Target> {
-    let listing = Listing::fetch_named(store, name).await?;
+    let listing = Listing::fetch(store, v1::ListRequest { name: name.into(), ..Default::default() }).await?;
     let has_unreadable = !listing.unreadable.is_empty();
     let unreadable_id = listing.unreadable_id(name);
     let recording = match find_in(listing, name) {

@@ -7,6 +7,7 @@ use crate::service::store_unavailable;
 use crate::service::stored_notes::add_replay_results;
 use heddle_archive::format::is_current;
 use heddle_coordinator_client::Recording;
+use heddle_coordinator_client::candidates::Candidates;
 use heddle_coordinator_client::recordings::Listing;
 use heddle_link::caller::Caller;
 use heddle_link::channel::is_transient;
@@ -30,12 +31,8 @@ use tonic::Status;
 const CONCURRENT_CONSOLES: usize = 16;
 /// The number of recordings with which a selector is compared to find its mistakes.
 const COMPARED_MAX: usize = 200;
-/// The number of recordings that a search reads first.
-const DEPTH_MIN: usize = 2 * PAGE_ROWS + 2;
-/// The factor by which a search deepens each time that it has found too few recordings.
-const DEEPENING: usize = 8;
-/// The store sorts its newest recordings again for each page of its reply, so beyond this depth, listing all is faster.
-const DEPTH_MAX: usize = 8192;
+/// The number of recordings that a search reads at a time.
+const READ_ROWS: usize = 2 * PAGE_ROWS;
 
 /// A question about recordings.
 pub struct RecordingSearch {
@@ -131,7 +128,7 @@ impl RecordingPages {
         search: RecordingSearch,
         steps: &mpsc::Sender<Step<RecordingSummary>>,
     ) -> Result<(), Status> {
-        let RecordingSearch { selector, console, mut after } = search;
+        let RecordingSearch { selector, console, after } = search;
         let needs_results = RecordingView::needs_replay_results(&selector);
         if after.is_none() && selector.terms().iter().any(Term::is_negative) {
             self.diagnose(
@@ -142,15 +139,29 @@ impl RecordingPages {
             )
             .await?;
         }
-        let mut depth = DEPTH_MIN;
+        let search = v1::SearchRequest {
+            labels: caller
+                .only()
+                .into_iter()
+                .flatten()
+                .map(|(key, value)| (key.clone(), value.clone()))
+                .collect(),
+            before: after
+                .map(|after| v1::Age { unix_ms: after.created_unix_ms, recording: after.id.to_vec().into() }),
+            limit: READ_ROWS as u32,
+            ..Default::default()
+        };
+        let mut candidates =
+            Candidates::search(&self.store, &selector, search, unix_ms()).await.map_err(store_unavailable)?;
+        let mut unreadable = vec![];
         let mut searched = 0;
         let mut found = 0;
         let mut has_match = after.is_some();
-        loop {
-            let (listing, is_complete) = self.candidates(caller, &selector, depth).await?;
-            let mut older = Vec::from_iter(listing.recordings.iter().rev().map(RecordingSummary::new));
-            older.retain(|recording| after.is_none_or(|after| Cursor::of(&recording.view) < after));
-            after = older.last().map(|recording| Cursor::of(&recording.view)).or(after);
+        while let Some(listing) = candidates.next_page().await.map_err(store_unavailable)? {
+            unreadable.extend(listing.unreadable);
+            let visible =
+                listing.recordings.iter().rev().filter(|one| caller.may(&one.manifest.labels).is_ok());
+            let mut older = Vec::from_iter(visible.map(RecordingSummary::new));
             let listed = older.len();
             if needs_results {
                 self.add_results(&mut older).await?;
@@ -177,61 +188,24 @@ impl RecordingPages {
                     send(steps, Step::Item(recording)).await?;
                 }
                 send(steps, Step::Searched(searched)).await?;
-                if found == PAGE_ROWS && (older.len() > 0 || !is_complete) {
-                    return send(steps, Step::Next(last.to_string())).await;
+                if found == PAGE_ROWS {
+                    if older.len() > 0 || candidates.next_page().await.map_err(store_unavailable)?.is_some() {
+                        return send(steps, Step::Next(last.to_string())).await;
+                    }
+                    break;
                 }
             }
             send(steps, Step::Searched(searched)).await?;
-            if is_complete {
-                if let Some(first) = listing.unreadable.first().filter(|_| caller.only().is_none()) {
-                    send(steps, Step::Note(format!("{} skipped: {}", listing.unreadable.len(), first.error)))
-                        .await?;
-                }
-                return if has_match {
-                    Ok(())
-                } else {
-                    self.diagnose(
-                        caller,
-                        &selector,
-                        |problem| !problem.is_negative || problem.severity == Severity::Doubtful,
-                        steps,
-                    )
-                    .await
-                };
-            }
-            depth *= DEEPENING;
         }
-    }
-
-    /// Lists most of the `depth` newest recordings that may match a selector, without gaps. Also returns whether the
-    /// listing has all of them.
-    async fn candidates(
-        &self,
-        caller: &Caller,
-        selector: &Selector,
-        depth: usize,
-    ) -> Result<(Listing, bool), Status> {
-        let mut request =
-            v1::ListRequest { labels: selector.labels(&RecordingView::FIELDS), ..Default::default() };
-        if let Some(name) = selector.labels(&[]).remove("name").filter(|name| !name.is_empty()) {
-            // A label `name` takes the place of the recording's name, so search both indexes.
-            let mut listing =
-                self.listing(caller, v1::ListRequest { name: name.clone(), ..request.clone() }).await?;
-            listing.recordings.retain(|recording| !recording.manifest.labels.contains_key("name"));
-            request.labels.insert("name".into(), name);
-            listing.recordings.extend(self.listing(caller, request).await?.recordings);
-            listing.recordings.sort_by_key(|recording| (recording.manifest.created_unix_ms, recording.id()));
-            return Ok((listing, true));
+        send(steps, Step::Searched(searched)).await?;
+        if let Some(first) = unreadable.first().filter(|_| caller.only().is_none()) {
+            send(steps, Step::Note(format!("{} skipped: {}", unreadable.len(), first.error))).await?;
         }
-        request.newest = if depth > DEPTH_MAX { 0 } else { depth as u32 };
-        let mut listing = self.listing(caller, request).await?;
-        // Recordings that are made or deleted during a listing can shorten it, or leave gaps among its oldest entries.
-        let is_complete =
-            depth > DEPTH_MAX || listing.recordings.len() + listing.unreadable.len() < depth / 2;
-        if !is_complete {
-            listing.recordings.drain(..listing.recordings.len() / 4);
+        if has_match {
+            return Ok(());
         }
-        Ok((listing, is_complete))
+        let is_wanted = |problem: &Problem| !problem.is_negative || problem.severity == Severity::Doubtful;
+        self.diagnose(caller, &selector, is_wanted, steps).await
     }
 
     /// Lists the recordings in the caller's label scope that match a request.
@@ -239,7 +213,11 @@ impl RecordingPages {
         request
             .labels
             .extend(caller.only().into_iter().flatten().map(|(key, value)| (key.clone(), value.clone())));
-        let mut listing = Listing::fetch(&self.store, request).await.map_err(store_unavailable)?;
+        let listing = match request.name.is_empty() {
+            true => Listing::fetch(&self.store, request).await,
+            false => Listing::fetch_newest(&self.store, request).await,
+        };
+        let mut listing = listing.map_err(store_unavailable)?;
         listing.recordings.retain(|recording| caller.may(&recording.manifest.labels).is_ok());
         Ok(listing)
     }

@@ -4,30 +4,35 @@
 //! That batch may wait for a long time. The coordinator therefore selects the recordings again afterwards, and deletes
 //! only those that passed the check and are still expired.
 
-use super::selection::Decision;
+use super::selection::{Decision, Selection, fingerprint};
 use super::steps::StepBatch;
 use super::{ActiveStep, Policies};
 use crate::policies::Record;
 use crate::service::store_unavailable;
 use crate::service::stored_notes::{archive_settings, row_key};
+use crate::service::stored_recordings::read_recording;
 use heddle_archive::settings::BACKUP_NOTES;
 use heddle_coordinator_client::Recording;
 use heddle_link::clock::unix_ms;
-use heddle_proto::archive::{Maintenance, was_resumed};
+use heddle_proto::archive::Maintenance;
 use heddle_proto::policy::expiry::{Expiry, Retention};
 use heddle_proto::policy::{RunResult, Step, StepReport};
 use heddle_proto::trash::TrashMark;
 use heddle_store::StoreError;
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::Status;
+use tonic::{Code, Status};
 
 /// The interval at which a coordinator that is deleting recordings confirms that it still leads.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Policies {
-    pub(super) async fn delete_expired(&self, active: &ActiveStep) -> Result<StepReport, Status> {
-        let Some(mut decision) = self.find_expired(active).await? else {
+    pub(super) async fn delete_expired(
+        &self,
+        active: &ActiveStep,
+        selection: &Selection,
+    ) -> Result<StepReport, Status> {
+        let Some(mut decision) = self.find_expired(active, selection).await? else {
             return Ok(StepReport::new(Step::Delete));
         };
         let mut report = StepReport::new(Step::Delete);
@@ -42,14 +47,16 @@ impl Policies {
             if report.result == RunResult::Cancelled {
                 return Ok(report);
             }
-            let Some(current) = self.find_expired(active).await? else { return Ok(report) };
+            let Some(current) = self.find_expired(active, &self.selection()).await? else {
+                return Ok(report);
+            };
             decision = current;
-            decision.recordings.retain(|recording| passed.contains(&recording.id()));
+            decision.recordings.retain(|(id, _)| passed.contains(id));
         }
         let Decision { expiry, recordings, policies, .. } = decision;
         let expired = if expiry.exceeds_limit() { vec![] } else { recordings };
         let mut confirmed: Option<Instant> = None;
-        for recording in expired {
+        for (id, selected) in expired {
             // The store accepts a deletion from a replaced leader, which does not know that a user has since paused the
             // policy. It rejects that leader's write of the policy's row.
             if confirmed.is_none_or(|at| at.elapsed() >= CONFIRM_INTERVAL) {
@@ -64,24 +71,27 @@ impl Policies {
                     "another policy that deletes has changed during the deletion",
                 ));
             }
-            let mark = TrashMark::new(&active.policy.name, unix_ms(), expiry.deleted[&recording.id()]);
-            match self.delete_unless_changed(&recording, &mark).await {
-                Ok(false) | Err(StoreError::NotFound(_)) => {}
-                Ok(true) => {
+            let mark = TrashMark::new(&active.policy.name, unix_ms(), expiry.deleted[&id]);
+            let manifest = match read_recording(&self.store, id).await {
+                Ok(Recording { row, manifest }) if fingerprint(&row) == selected => manifest,
+                Err(status) if status.code() == Code::Unavailable => return Err(status),
+                Err(status) if status.code() != Code::NotFound => {
+                    report.add_failure(format!("{}: {}", id.short(), status.message()));
+                    continue;
+                }
+                // It was deleted, relabelled or resumed since its selection.
+                _ => continue,
+            };
+            match self.store.move_to_trash(id, &mark).await {
+                Err(StoreError::NotFound(_)) => {}
+                Ok(()) => {
                     let policy = &active.policy.name;
-                    let name = &recording.manifest.name;
                     // After the purge, only the log has the recording's name, so this must appear at the default level.
-                    tracing::warn!(policy, recording = %recording.id(), name, "deleted an expired recording");
+                    tracing::warn!(policy, recording = %id, name = manifest.name, "deleted an expired recording");
                     report.succeeded += 1;
                 }
                 Err(error @ StoreError::Unavailable(_)) => return Err(store_unavailable(error)),
-                Err(error) => {
-                    report.add_failure(format!(
-                        "{} ({}): {error}",
-                        recording.manifest.name,
-                        recording.id().short()
-                    ));
-                }
+                Err(error) => report.add_failure(format!("{} ({}): {error}", manifest.name, id.short())),
             }
         }
         Ok(with_stop(report, active, &expiry))
@@ -95,11 +105,15 @@ impl Policies {
 
     /// Decides what the run deletes, and stores for later runs whether its limit stops it. Returns `None` if the policy
     /// no longer deletes.
-    async fn find_expired(&self, active: &ActiveStep) -> Result<Option<Decision>, Status> {
+    async fn find_expired(
+        &self,
+        active: &ActiveStep,
+        selection: &Selection,
+    ) -> Result<Option<Decision>, Status> {
         let name = &active.policy.name;
         let policies = self.retentions();
         let Some(rule) = policies.iter().find(|rule| rule.name() == name) else { return Ok(None) };
-        let decision = self.selection.decide_expiry(rule, &policies, active.confirmed_deletions).await?;
+        let decision = selection.decide_expiry(rule, &policies, active.confirmed_deletions, false).await?;
         let is_stopped = decision.expiry.exceeds_limit();
         if is_stopped != rule.was_stopped() {
             let remember = |record: &mut Record, _now: u64| {
@@ -110,19 +124,6 @@ impl Policies {
             self.update_policy(name, remember).await?;
         }
         Ok(Some(decision))
-    }
-
-    /// Deletes a recording unless it was relabelled or resumed since its selection. Returns whether it was deleted.
-    async fn delete_unless_changed(
-        &self,
-        recording: &Recording,
-        mark: &TrashMark,
-    ) -> Result<bool, StoreError> {
-        let now = self.store.get(recording.id()).await?;
-        if now.manifest != recording.row.manifest || was_resumed(&recording.row, &now) {
-            return Ok(false);
-        }
-        self.store.move_to_trash(recording.id(), mark).await.map(|()| true)
     }
 }
 

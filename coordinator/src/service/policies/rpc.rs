@@ -147,7 +147,7 @@ impl Service for Policies {
         all.push(assume(policy.clone()));
         let retentions = Vec::from_iter(all.iter().filter_map(Record::retention));
         Ok(Response::new(v1::PlanPolicyReply {
-            plan: to_json(&self.selection.dry_run(&policy, &retentions).await?),
+            plan: to_json(&self.selection().dry_run(&policy, &retentions).await?),
         }))
     }
 

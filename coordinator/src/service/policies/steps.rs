@@ -1,8 +1,9 @@
 //! Performs one step of a policy's run: plans its batch, waits for the batch, and summarizes the results.
 
 use super::backup_location::check_backup_location;
+use super::selection::Selection;
 use super::{ActiveStep, POLL_INTERVAL, Policies, wait_for_change};
-use crate::policies::{batch_id, must_wait_for, waiting_reason};
+use crate::policies::{Record, batch_id, must_wait_for, waiting_reason};
 use crate::service::planner::waiting_builds;
 use crate::service::stored::{batch_row, stored_results};
 use crate::service::stored_notes::{archive_settings, row_key};
@@ -16,7 +17,8 @@ use heddle_proto::archive::{AUDITED_NOTES, ArchiveStep, AuditAttempt, Maintenanc
 use heddle_proto::policy::{RunResult, Step, StepReport};
 use heddle_proto::report::JobResult;
 use heddle_proto::wire::{BatchState, JobOutcome};
-use heddle_proto::{Hash, RecordingId};
+use heddle_proto::{Hash, RecordingId, v1};
+use heddle_store::wire::TrashScope;
 use prost::Message as _;
 use std::collections::{BTreeSet, HashSet};
 use tokio::time::Instant;
@@ -34,16 +36,13 @@ pub(super) struct StepBatch {
 }
 
 impl StepBatch {
-    fn replay(recordings: &[Recording]) -> StepBatch {
-        let entries = recordings.iter().map(|recording| Entry::new(recording, None));
-        StepBatch { spec: JobSpec::Replay { spans: 0 }, entries: entries.collect() }
+    fn replay(entries: Vec<Entry>) -> StepBatch {
+        StepBatch { spec: JobSpec::Replay { spans: 0 }, entries }
     }
 
-    fn archive(step: ArchiveStep, recordings: &[Recording]) -> StepBatch {
-        StepBatch {
-            spec: JobSpec::Archive(step),
-            entries: recordings.iter().map(Entry::for_archive).collect(),
-        }
+    fn archive(step: ArchiveStep, recordings: impl IntoIterator<Item = RecordingId>) -> StepBatch {
+        let entries = recordings.into_iter().take(JOBS_MAX).map(Entry::for_archive_by_id);
+        StepBatch { spec: JobSpec::Archive(step), entries: entries.collect() }
     }
 
     pub(super) fn maintenance(
@@ -64,15 +63,10 @@ impl ActiveStep {
 impl Policies {
     /// Performs a step, or continues it if its batch exists. The error `Unavailable` means that it should be repeated.
     pub(super) async fn perform(&self, active: &ActiveStep) -> Result<StepReport, Status> {
-        let unreadable = match active.step {
-            Step::Verify | Step::Audit | Step::Delete | Step::Archive => {
-                self.selection.unreadable_recordings(&active.policy).await?
-            }
-            _ => vec![],
-        };
-        let mut report = self.perform_on_readable(active).await?;
-        if matches!(report.result, RunResult::Ok | RunResult::Failed) {
-            for error in unreadable {
+        let selection = self.selection();
+        let mut report = self.perform_on_readable(active, &selection).await?;
+        if matches!(report.result, RunResult::Ok | RunResult::Failed) && active.step != Step::AuditArchive {
+            for error in selection.into_unreadable() {
                 report.add_failure(error.chars().take(ERROR_CHARS_MAX).collect());
             }
         }
@@ -88,18 +82,27 @@ impl Policies {
     /// them. Returns `None` if there are none, and after an error, because the next run checks again.
     async fn outdated_entries(&self) -> Option<Hash> {
         archive_settings(&self.store).await.ok()??;
-        let rows = self.store.list_with_trash().await.ok()?;
-        let outdated = rows.iter().filter(|row| is_outdated(row));
-        let encoded: Vec<u8> = outdated.flat_map(|row| Hash::of(&row.encode_to_vec()).0).collect();
-        (!encoded.is_empty()).then(|| Hash::of(&encoded))
+        let staged = v1::SearchRequest { staged: true, ..Default::default() };
+        let mut pages = self.store.pages_by_age(staged, TrashScope::Included);
+        let mut hash: Option<Hash> = None;
+        while let Some(rows) = pages.next_page().await.ok()? {
+            for row in rows.iter().filter(|row| is_outdated(row)) {
+                hash = Some(Hash::of(&[&hash.unwrap_or(Hash::ZERO).0[..], &row.encode_to_vec()].concat()));
+            }
+        }
+        hash
     }
 
-    async fn perform_on_readable(&self, active: &ActiveStep) -> Result<StepReport, Status> {
+    async fn perform_on_readable(
+        &self,
+        active: &ActiveStep,
+        selection: &Selection,
+    ) -> Result<StepReport, Status> {
         if active.step == Step::Delete {
-            return self.delete_expired(active).await;
+            return self.delete_expired(active, selection).await;
         }
         if !self.has_batch(active).await? {
-            let batch = self.plan_step(active).await?;
+            let batch = self.plan_step(active, selection).await?;
             if !self.start_step_batch(active, batch).await? {
                 return Ok(StepReport::new(active.step));
             }
@@ -113,39 +116,43 @@ impl Policies {
         Ok(batch_row(&self.store, &active.batch_id()).await?.is_some())
     }
 
-    async fn plan_step(&self, active: &ActiveStep) -> Result<StepBatch, Status> {
+    async fn plan_step(&self, active: &ActiveStep, selection: &Selection) -> Result<StepBatch, Status> {
         let policy = &active.policy;
         let once = |task| StepBatch::maintenance(task, [RecordingId::default()]);
         let backup =
             |verifies| Maintenance::Backup { url: policy.backup.clone().unwrap_or_default(), verifies };
         Ok(match active.step {
             Step::Verify => {
-                let unverified = self
-                    .selection
-                    .select(policy)
-                    .await?
-                    .into_iter()
-                    .filter(|selected| selected.is_unverified());
-                StepBatch::replay(&Vec::from_iter(unverified.map(|selected| selected.recording)))
+                let resume_at =
+                    self.records.lock().get(&policy.name).and_then(|record| record.verified_until);
+                let (mut unverified, next) = selection.choose_for_verification(policy, resume_at).await?;
+                if unverified.len() <= JOBS_MAX {
+                    let move_on = |record: &mut Record, _| {
+                        if record.policy == *policy {
+                            record.verified_until = Some(next);
+                        }
+                    };
+                    self.update_policy(&policy.name, move_on).await?;
+                }
+                unverified.truncate(JOBS_MAX);
+                StepBatch::replay(selection.replay_entries(&unverified).await?)
             }
             Step::AuditArchive => {
-                let mut sample = self.record_audit_sample(active).await?;
-                sample.retain(|recording| recording.row.archived.is_some());
-                StepBatch::archive(ArchiveStep::Verify, &sample)
+                let sample = self.record_audit_sample(active, selection).await?.into_iter();
+                StepBatch::archive(
+                    ArchiveStep::Verify,
+                    sample.filter(|(_, is_archived)| *is_archived).map(|(id, _)| id),
+                )
             }
-            Step::Audit => StepBatch::replay(&self.record_audit_sample(active).await?),
+            Step::Audit => {
+                let sample = self.record_audit_sample(active, selection).await?.into_iter().map(|(id, _)| id);
+                StepBatch::replay(selection.replay_entries(&Vec::from_iter(sample)).await?)
+            }
             Step::Archive => {
-                let selected = self
-                    .selection
-                    .select(policy)
-                    .await?
-                    .into_iter()
-                    .map(|selected| selected.recording)
-                    .collect();
-                let due = self.selection.choose_for_archive(policy, selected).await?;
+                let due = selection.choose_for_archive(policy, &HashSet::new()).await?;
                 self.update_policy(&policy.name, |record, _| record.archive_backlog = due.len() as u64)
                     .await?;
-                StepBatch::archive(ArchiveStep::Push { keeps_here: false }, &due)
+                StepBatch::archive(ArchiveStep::Push { keeps_here: false }, due)
             }
             Step::Sweep if archive_settings(&self.store).await?.is_none() => {
                 StepBatch::maintenance(Maintenance::Sweep, [])
@@ -163,11 +170,14 @@ impl Policies {
     }
 
     /// Chooses the run's audit sample and stores the choice, so that both audit steps get the same sample.
-    async fn record_audit_sample(&self, active: &ActiveStep) -> Result<Vec<Recording>, Status> {
-        let selected = self.selection.select(&active.policy).await?;
+    async fn record_audit_sample(
+        &self,
+        active: &ActiveStep,
+        selection: &Selection,
+    ) -> Result<Vec<(RecordingId, bool)>, Status> {
         let at_unix_ms = active.run_started_unix_ms;
-        let sample = self.selection.choose_for_audit(&active.policy, &selected, at_unix_ms).await?;
-        let rows = sample.iter().map(Recording::id).map(|recording| {
+        let sample = selection.choose_for_audit(&active.policy, at_unix_ms).await?;
+        let rows = sample.iter().map(|&(recording, _)| {
             let note = serde_json::to_vec(&AuditAttempt { recording, at_unix_ms });
             (row_key(&format!("{AUDITED_NOTES}{recording}")), note.expect("cannot encode an audit as JSON"))
         });

@@ -106,12 +106,18 @@ impl Trash {
             Some(trash) => trash,
             None => state.insert(self.load_trash().await?),
         };
-        let listing = Listing::fetch_in(&self.store, Default::default(), TrashScope::Only).await;
-        let recordings = listing.map_err(store_unavailable)?.recordings;
-        *self.size.lock() = Some(recordings.len() as u64);
-        let marks =
-            recordings.iter().filter_map(|one| Some((one.id(), TrashMark::of(&one.manifest.labels)?)));
-        let marks: BTreeMap<RecordingId, TrashMark> = marks.collect();
+        let mut pages = self.store.pages_by_age(Default::default(), TrashScope::Only);
+        let mut marks = BTreeMap::new();
+        let mut size = 0;
+        while let Some(rows) = pages.next_page().await.map_err(store_unavailable)? {
+            let recordings =
+                Listing::from_rows(rows, "", TrashScope::Only).map_err(store_unavailable)?.recordings;
+            size += recordings.len() as u64;
+            marks.extend(
+                recordings.iter().filter_map(|one| Some((one.id(), TrashMark::of(&one.manifest.labels)?))),
+            );
+        }
+        *self.size.lock() = Some(size);
 
         self.commits.can_write()?;
         let clock_ms = trash.first_reading_ms + trash.loaded.elapsed().as_millis() as u64;

@@ -4,6 +4,7 @@
 //! have to read them.
 
 use crate::service::commits::Commits;
+use crate::service::rolling_scan::RollingScan;
 use crate::service::store_unavailable;
 use heddle_proto::manifest::Manifest;
 use heddle_proto::query::console::{ConsolePiece, PIECE_BYTES_MAX};
@@ -29,11 +30,12 @@ pub(in crate::service) struct ConsoleIndex {
     commits: Commits,
     /// The hashes of the pieces that this coordinator has written, so that repeated replays cause no writes.
     indexed: Mutex<HashSet<(RecordingId, Hash)>>,
+    sweep: RollingScan,
 }
 
 impl ConsoleIndex {
     pub(in crate::service) fn new(store: StoreClient, commits: Commits) -> ConsoleIndex {
-        ConsoleIndex { store, commits, indexed: Mutex::default() }
+        ConsoleIndex { store, commits, indexed: Mutex::default(), sweep: RollingScan::default() }
     }
 
     /// Queues the write of a piece. Does not wait for it, because a lost piece only makes a search replay the recording.
@@ -95,20 +97,12 @@ impl ConsoleIndex {
 
     /// Deletes the console output of the recordings that the store no longer has.
     pub(in crate::service) async fn sweep(&self) -> Result<(), Status> {
-        let markers = self.store.meta_scan(MARKER_PREFIX).await.map_err(store_unavailable)?;
-        if markers.is_empty() {
-            return Ok(());
-        }
-        let rows = self.store.list_with_trash().await.map_err(store_unavailable)?;
-        let ids = rows.iter().filter_map(|row| RecordingId::from_slice(&row.recording).ok());
-        let stored: HashSet<String> = ids.map(|id| id.to_string()).collect();
-        for marker in
-            markers.into_iter().filter(|marker| !stored.contains(&marker.key[MARKER_PREFIX.len()..]))
-        {
-            let prefix = pieces_prefix(&marker.key[MARKER_PREFIX.len()..]);
+        let recording_of = |marker: &v1::MetaRow| marker.key[MARKER_PREFIX.len()..].parse().ok();
+        for marker in self.sweep.orphans(&self.store, MARKER_PREFIX, recording_of).await? {
+            let prefix = pieces_prefix(&marker[MARKER_PREFIX.len()..]);
             let pieces = self.store.meta_scan(&prefix).await.map_err(store_unavailable)?;
             self.indexed.lock().clear();
-            let keys = pieces.into_iter().chain([marker]).map(|row| row.key);
+            let keys = pieces.into_iter().map(|row| row.key).chain([marker]);
             self.commits.written(self.commits.delete(keys)).await?;
         }
         Ok(())

@@ -10,7 +10,7 @@ use heddle_coordinator_client::recordings::Listing;
 use heddle_node::replacement::ReplacementFile;
 use heddle_proto::run::{Slot, slot_of, slots};
 use heddle_proto::verdict::Overrides;
-use heddle_proto::{Hash, Manifest};
+use heddle_proto::{Hash, Manifest, v1};
 use heddle_store::StoreClient;
 
 /// The file of one `--with NAME=FILE`.
@@ -106,7 +106,7 @@ async fn advice(
     command: &Hunt,
 ) -> Result<String> {
     let name = &recording.manifest.name;
-    let listing = Listing::fetch_named(store, name).await?;
+    let listing = Listing::fetch(store, v1::ListRequest { name: name.clone(), ..Default::default() }).await?;
     let older = listing.recordings.iter().take_while(|other| other.id() != recording.id());
     let has_other_file = |other: &&Recording| {
         let differences: Option<Vec<bool>> =
