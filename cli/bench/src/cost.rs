@@ -143,6 +143,14 @@ pub fn resident(pid: Option<u32>) -> f64 {
     pages.unwrap_or(0.0) * 4096.0
 }
 
+/// Returns the highest resident memory that a process has had, in bytes.
+pub fn peak_resident(pid: Option<u32>) -> f64 {
+    let text = pid.and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/status")).ok());
+    let kib =
+        text.and_then(|text| text.split_once("VmHWM:")?.1.split_whitespace().next()?.parse::<f64>().ok());
+    kib.unwrap_or(f64::NAN) * 1024.0
+}
+
 /// Returns the CPU seconds of this process, at a finer resolution than `/proc` offers.
 fn own_cpu() -> f64 {
     let time = clock_gettime(ClockId::ProcessCPUTime);

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use heddle_cli::args::BenchStore;
 use heddle_cli::cluster::Cluster;
 use heddle_cli::local::{DEFAULT_LEASE_MS, LocalCluster, LocalConfig};
-use heddle_proto::{Hash, Manifest, RecordingId};
+use heddle_proto::{Hash, Manifest, RecordingId, v1};
 use heddle_store::{StoreClient, StoreError};
 use std::path::Path;
 use std::process::Stdio;
@@ -23,7 +23,7 @@ const CONCURRENCY: usize = 128;
 const COMMANDS: [&str; 3] = ["get recordings --limit 20", "describe recording one", "replay one"];
 /// The number of times to run each command. The median is reported.
 const REPETITIONS: usize = 25;
-/// The time to wait before measuring. Each replica indexes the names of new recordings within 15 s, and that
+/// The time to wait before measuring. The replicas merge the rows of new recordings in the background, and that
 /// work must not count as idle load.
 const SETTLE_TIME: Duration = Duration::from_secs(20);
 /// The duration of the idle measurement. It is long because the kernel reports CPU time in steps of 10 ms.
@@ -162,7 +162,7 @@ pub(crate) async fn reopen(cluster: &mut LocalCluster, store: &StoreClient) -> R
     cluster.start_component("replica-2")?;
     let alone =
         StoreClient::new(vec![store.addresses()[1].clone()]).with_retry_timeout(Duration::from_secs(120));
-    while let Err(error) = alone.list().await {
+    while let Err(error) = alone.find(v1::ListRequest { newest: 1, ..Default::default() }).await {
         ensure!(matches!(error, StoreError::Unavailable(_)), error);
     }
     Ok(Restart {

@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod archive;
+mod archived;
 mod boot;
 mod cost;
 mod exec;

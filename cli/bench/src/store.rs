@@ -81,6 +81,9 @@ pub async fn store(command: BenchStore, format: Format) -> Result<u8> {
     if is_wanted("grown") {
         growth::run(&mut rows, &dir.path().join("grown"), &command).await?;
     }
+    if is_wanted("archived") {
+        crate::archived::run(&mut rows, &dir.path().join("archived"), &command).await?;
+    }
     if is_wanted("web") {
         crate::web::run(&mut rows, &dir.path().join("web"), command.listed).await?;
     }

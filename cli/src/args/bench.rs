@@ -129,6 +129,7 @@ pub struct BenchStore {
         PossibleValue::new("many").help("Many recordings that are written at the same time"),
         PossibleValue::new("open").help("Time to restart a replica of a large store, and to seek in it"),
         PossibleValue::new("grown").help("A large store, compared with a small one"),
+        PossibleValue::new("archived").help("A large archive, compared with one a tenth of its size"),
         PossibleValue::new("web").help("Pages of the web UI in a large cluster, compared with a small one"),
         PossibleValue::new("timeline").help("The timeline of a log with ten million events, compared with a short one"),
         PossibleValue::new("night").help("Cost of storing memory pages as the Linux boots of a nightly test run accumulate"),
@@ -157,6 +158,12 @@ pub struct BenchStore {
     #[arg(long = "stored-gib", alias = "gib", default_value_t = 4, value_name = "GIB")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     pub gib: u64,
+    /// Number of recordings in the large archive of the `archived` benchmark.
+    #[arg(long, default_value_t = 100_000, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(100..))]
+    pub archived_recordings: u64,
+    /// URL of an empty location for the archive of the `archived` benchmark. Defaults to a temporary directory.
+    #[arg(long)]
+    pub url: Option<String>,
     /// Number of Linux boots that the `night` benchmark simulates. Their memory pages are mostly zeros, to
     /// save disk space.
     #[arg(long, default_value_t = 500, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(20..))]

@@ -92,6 +92,11 @@ pub(super) const TABLE: &[Entry] = &[
                 "it applies only to the part grown or web",
             ),
             warn(
+                "--archived-recordings --url",
+                mode("with this --part", "--part !--part=archived"),
+                "it applies only to the part archived",
+            ),
+            warn(
                 "--stored-gib",
                 mode("with this --part", "--part !--part=grown"),
                 "it applies only to the part grown",
