@@ -1,10 +1,14 @@
 //! Reads ranges of the archive's objects, whether the objects are plain or compacted.
 //!
-//! A replay reads blocks of a few KiB, mostly close together. The reader therefore fetches a whole region of
-//! an object at a time, and caches recently used regions and packs.
+//! A replica is asked for blocks of a few KiB, mostly close together. Its reader therefore fetches a whole region
+//! of an object at a time, and caches recently used regions and packs. A node's reader fetches exact ranges.
 //!
 //! An object can exist in both forms, for example after an interrupted compaction or an undelete. If one form is
 //! missing or corrupt, the reader uses the other.
+
+mod partial;
+
+pub use partial::{Directory, PartialReader};
 
 use crate::bucket::{Bucket, READS};
 use crate::cache::Cache;
@@ -14,6 +18,7 @@ use crate::names::Name;
 use crate::request::{Failure, failure_of};
 use anyhow::{Context, Result, ensure};
 use bytes::{Bytes, BytesMut};
+use heddle_link::boxed;
 use heddle_proto::chunk::HEADER_BYTES;
 use heddle_proto::{Chunk, ChunkHeader, Hash};
 use lru::LruCache;
@@ -41,6 +46,8 @@ pub struct Objects {
     /// Whether the reader ignores plain objects. Compaction uses this to check that the compacted form is
     /// readable on its own.
     is_compacted_only: bool,
+    /// Whether the reader fetches only the requested bytes, and not their regions.
+    is_exact: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,6 +91,7 @@ impl Objects {
             packs: Cache::new(128),
             forms: Mutex::new(LruCache::new(FORMS)),
             is_compacted_only: false,
+            is_exact: false,
         }
     }
 
@@ -94,18 +102,29 @@ impl Objects {
 
     /// Reads a range of an object's plain form. The caller must check the bytes, and call [`Objects::forget`] if they
     /// are wrong.
+    #[boxed]
     pub async fn read(&self, object: u64, from: u64, bytes: u64) -> Result<Bytes> {
         if self.is_compacted_only {
             return self.read_compacted(object, from, bytes).await;
         }
+        let read = |form| async move {
+            match form {
+                Form::Plain => self.stored(Form::Plain, object, from, bytes).await,
+                Form::Compacted => self.read_compacted(object, from, bytes).await,
+            }
+        };
+        self.in_either_form(object, read).await
+    }
+
+    /// Calls `read` with the form in which the object was last found, and then with the other form if that fails.
+    async fn in_either_form<R>(&self, object: u64, read: impl Fn(Form) -> R) -> Result<Bytes>
+    where
+        R: Future<Output = Result<Bytes>>,
+    {
         let first = self.forms().get(&object).copied().unwrap_or(Form::Plain);
         let mut errors = vec![];
         for form in [first, first.other()] {
-            let result = match form {
-                Form::Plain => self.stored(Form::Plain, object, from, bytes).await,
-                Form::Compacted => self.read_compacted(object, from, bytes).await,
-            };
-            match result {
+            match read(form).await {
                 Ok(bytes) => {
                     if form != first {
                         self.forms().put(object, form);
@@ -128,6 +147,7 @@ impl Objects {
         Err(error.expect("each failed read has added an error"))
     }
 
+    #[boxed]
     async fn read_compacted(&self, object: u64, from: u64, bytes: u64) -> Result<Bytes> {
         let opened = self.head(object).await?;
         let piece = opened.head.at(from)?;
@@ -297,14 +317,20 @@ impl Objects {
     }
 
     /// Reads a range of an object exactly as it is stored, through the region cache.
+    #[boxed]
     async fn stored(&self, form: Form, object: u64, from: u64, bytes: u64) -> Result<Bytes> {
         let (regions, name) = match form {
             Form::Plain => (&self.plain, Name::Data(object)),
             Form::Compacted => (&self.compacted, Name::Compacted(object)),
         };
+        let to = from + bytes;
+        if self.is_exact {
+            let found = self.bucket.get_range(&name, from, bytes).await?;
+            ensure!(found.len() as u64 == bytes, "{name} is truncated: it ends before byte {to}");
+            return Ok(found);
+        }
         let mut found = BytesMut::new();
         let mut at = from;
-        let to = from + bytes;
         while at < to {
             let first = at - at % REGION;
             let fetch = async { self.bucket.get_range(&name, first, REGION).await };
@@ -328,6 +354,11 @@ pub fn is_corruption(error: &anyhow::Error) -> bool {
     failure_of(error).is_none()
 }
 
+/// Returns whether an error of a read means that no other object can be read either, as in an outage.
+pub fn is_inaccessible(error: &anyhow::Error) -> bool {
+    matches!(failure_of(error), Some(Failure::Refused | Failure::Other))
+}
+
 impl Log<'_> {
     /// Returns the next chunks, or `None` at the end of the log. Verifies each chunk's hash and its link to
     /// the previous chunk.
@@ -348,15 +379,10 @@ impl Log<'_> {
         Ok(Some(chunks))
     }
 
-    fn split(&self, part: &LogPart, mut rest: Bytes) -> Result<Vec<Chunk>> {
-        let mut chunks: Vec<Chunk> = vec![];
-        for _ in 0..part.chunks {
-            let length = HEADER_BYTES + ChunkHeader::decode(&rest)?.payload_bytes as usize;
-            ensure!(length <= rest.len(), "the data ends in the middle of a chunk");
-            let chunk = Chunk::parse(rest.split_to(length))?;
-            let before = chunks.last().map(|last| &last.header).or(self.last.as_ref());
-            chunk.check_follows(before, self.entry.anchor)?;
-            chunks.push(chunk);
+    fn split(&self, part: &LogPart, bytes: Bytes) -> Result<Vec<Chunk>> {
+        let chunks = chunks_of(part, bytes)?;
+        if let Some(first) = chunks.first() {
+            first.check_follows(self.last.as_ref(), self.entry.anchor)?;
         }
         let has_last_chunk = chunks.last().is_some_and(|last| last.id() == self.entry.last_chunk);
         ensure!(
@@ -365,6 +391,21 @@ impl Log<'_> {
         );
         Ok(chunks)
     }
+}
+
+/// Splits a part of a log into its chunks, and verifies their hashes and the links between them.
+fn chunks_of(part: &LogPart, mut rest: Bytes) -> Result<Vec<Chunk>> {
+    let mut chunks: Vec<Chunk> = vec![];
+    for _ in 0..part.chunks {
+        let length = HEADER_BYTES + ChunkHeader::decode(&rest)?.payload_bytes as usize;
+        ensure!(length <= rest.len(), "the data ends in the middle of a chunk");
+        let chunk = Chunk::parse(rest.split_to(length))?;
+        if let Some(before) = chunks.last() {
+            chunk.check_follows(Some(&before.header), Hash::ZERO)?;
+        }
+        chunks.push(chunk);
+    }
+    Ok(chunks)
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use heddle_archive::format::{Entry, PackPart, object_name};
-use heddle_archive::objects::Objects;
+use heddle_archive::objects::{Objects, PartialReader};
 use heddle_archive::{Bucket, entries};
 use heddle_proto::{Body, Chunk, Event, Hash, Pack, RecordingId, Role};
 use heddle_store::StoreClient;
@@ -105,7 +105,9 @@ impl Recording {
             blocks.extend(pack.blocks().map(|(hash, _)| hash));
         }
         let has_pages = self.pages.iter().all(|(hash, _)| blocks.contains(hash));
-        has_pages.then_some(entry).ok_or_else(|| "pages are missing".into())
+        has_pages.then_some(()).ok_or("pages are missing")?;
+        read_as_a_node(bucket, &entry, &chunks, &blocks).await;
+        Ok(entry)
     }
 
     /// Returns whether the archive has every pack that the cluster expects there. Reading through the cluster
@@ -121,4 +123,18 @@ impl Recording {
         }
         true
     }
+}
+
+/// Checks that a node finds the chunks and the blocks that a restore has found.
+async fn read_as_a_node(bucket: &Bucket, entry: &Entry, chunks: &[Chunk], blocks: &HashSet<Hash>) {
+    let reader = PartialReader::new(bucket.clone());
+    for (at, chunk) in chunks.iter().enumerate() {
+        let found = reader.log(entry, chunk.header.end_event() - 1..entry.events).await.unwrap();
+        assert!(found == chunks[at..], "a node reads other chunks from chunk {at} on");
+    }
+    let mut listed = HashSet::new();
+    for part in &entry.packs {
+        listed.extend(reader.directory(part).await.unwrap().blocks().into_iter().map(|(hash, _)| hash));
+    }
+    assert!(listed == *blocks, "a node finds other blocks");
 }
