@@ -18,6 +18,7 @@ use heddle_archive::verify::verify;
 use heddle_archive::{Archive, Catalog};
 use heddle_link::boxed;
 use heddle_proto::archive::{ArchiveStep, Archived};
+use heddle_proto::policy::Step;
 use heddle_proto::{Manifest, RecordingId, SnapshotPlace, v1};
 use heddle_store::StoreClient;
 
@@ -28,6 +29,16 @@ const BLOCKS_PER_REQUEST: usize = 1024;
 const POLICY_JOBS: &str = "policy_";
 /// The prefix of the ids of the jobs that copy a change of labels to the archive.
 pub const LABEL_JOBS: &str = "labels";
+
+/// The prefix of the ids of the batches in which `heddle audit` replays its sample.
+pub const AUDIT_JOBS: &str = "batch-audit";
+
+/// Returns whether the replay job with this id is part of an audit.
+pub(crate) fn is_audit(job: &str) -> bool {
+    let batch = job.rsplit_once('.').map_or(job, |(batch, _)| batch);
+    batch.starts_with(AUDIT_JOBS)
+        || (batch.starts_with(POLICY_JOBS) && batch.ends_with(&format!("_{}", Step::Audit)))
+}
 
 /// Runs one archive step (push, pull or verify) of the job with the id `job`, for the recording `id`.
 #[boxed]

@@ -133,8 +133,7 @@ pub(crate) async fn with_paused<T: Send + 'static>(
     }
     let origin = RecordingOrigin::fetch(&context.store, &context.blocks, manifest.id).await?;
     let _slot = control.acquire_slot().await;
-    tokio::task::spawn_blocking(move || inspect(&mut origin.session_exactly_at(icount, &control)?.machine()))
-        .await?
+    origin.inspect(move |origin| inspect(&mut origin.session_exactly_at(icount, &control)?.machine())).await
 }
 
 /// A stored recording, together with the clients and emulators that are needed to work on it.
@@ -153,7 +152,9 @@ impl Recording {
     pub async fn open(context: &TaskContext, id: RecordingId) -> Result<Recording> {
         let row = context.store.get(id).await.context("cannot look up the recording")?;
         let manifest = Manifest::decode(&row.manifest)?;
-        Ok(Recording { context: context.clone(), row, manifest })
+        let mut context = context.clone();
+        context.blocks = context.blocks.for_row(id, &row);
+        Ok(Recording { context, row, manifest })
     }
 
     /// Returns the backend that can run this recording.

@@ -1,25 +1,26 @@
-//! Stores guest files (images) as content-addressed blocks, and reads blocks through an in-memory cache.
+//! Stores guest files (images) as content-addressed blocks, and reads blocks through a cache.
 //!
 //! An image is a tree of three levels: a top index lists the hashes of index blocks, which list the hashes of
 //! the data blocks. The functions here hold a whole file in memory; [`crate::disk_image`] streams disks.
 
+mod archive_reader;
+mod cache;
+mod disk_cache;
+mod fetch;
+
+pub use cache::BlockCache;
+pub use disk_cache::DiskCache;
+
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
-use futures_util::future::{OptionFuture, try_join_all};
-use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use heddle_link::boxed;
-use heddle_proto::manifest::{Image, MachineSpec};
+use heddle_proto::manifest::Image;
 use heddle_proto::{EmulatorSpec, Event, Hash, Manifest, RecordingId, SnapshotPlace};
 use heddle_qemu::shared_folder::StoredReply;
-use heddle_replay_engine::machine::loader::Images;
 use heddle_replay_engine::page_tree::BlockSource;
 use heddle_store::StoreClient;
-use parking_lot::Mutex;
-use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
-use tokio::runtime::Handle;
-use tracing::Instrument;
+use std::collections::HashSet;
 
 /// The size of an image's data blocks.
 pub(crate) const IMAGE_BLOCK_BYTES: usize = 64 << 10;
@@ -33,11 +34,6 @@ pub const DISK_BYTES_MAX: u64 = 4 << 40;
 const CLAIM_BLOCKS: usize = 8192;
 /// The number of batches that [`put_missing`] reads and uploads at once.
 const BATCHES_IN_FLIGHT: usize = 2;
-/// The number of requests that [`read_ahead`] keeps in flight.
-const READS_IN_FLIGHT: usize = 4;
-/// The size limit of the block cache and, separately, of the image cache. A cache that exceeds the limit is
-/// cleared.
-const CACHE_BYTES_MAX: usize = 512 << 20;
 
 /// Stores a file for the recording `owner` and returns its description for the manifest.
 ///
@@ -102,22 +98,6 @@ pub(crate) async fn put_missing<F: Future<Output = Result<Vec<Bytes>>>>(
     Ok(())
 }
 
-/// Reads blocks with overlapping requests, and yields them in order, in batches.
-pub(crate) fn read_ahead(
-    store: &StoreClient,
-    hashes: &[Hash],
-    batch: usize,
-) -> BoxStream<'static, Result<Vec<Bytes>>> {
-    let store = store.clone();
-    let reads = stream::iter(Vec::from_iter(hashes.chunks(batch).map(<[Hash]>::to_vec))).map(move |part| {
-        let store = store.clone();
-        // A task keeps reading while the caller is busy. Unread data would block the connection for other requests.
-        let reading = tokio::spawn(async move { store.get_blocks(&part).await }.in_current_span());
-        async move { Ok(reading.await??) }
-    });
-    reads.buffered(READS_IN_FLIGHT).boxed()
-}
-
 fn hashes(bytes: &[u8]) -> Result<Vec<Hash>> {
     ensure!(
         bytes.len() % 32 == 0,
@@ -168,185 +148,6 @@ pub(crate) fn image_blocks(image: &Image, source: &mut dyn BlockSource) -> Resul
     Ok(blocks)
 }
 
-/// Reads blocks from the store through a cache that all tasks of a node share.
-#[derive(Clone)]
-pub struct BlockCache {
-    store: StoreClient,
-    cache: Arc<Mutex<Cache>>,
-    runtime: Handle,
-}
-
-#[derive(Default)]
-struct Cache {
-    blocks: HashMap<Hash, Bytes>,
-    images: HashMap<Hash, Bytes>,
-    /// The total size of `blocks`. Images are not counted.
-    bytes: usize,
-}
-
-impl Cache {
-    /// Caches an image. First evicts all other images if the total size would exceed `bytes_max`.
-    fn insert_image(&mut self, hash: Hash, image: Bytes, bytes_max: usize) {
-        let kept: usize = self.images.values().map(|image| image.len()).sum();
-        if kept.saturating_add(image.len()) > bytes_max {
-            self.images.clear();
-        }
-        self.images.insert(hash, image);
-    }
-}
-
-impl BlockCache {
-    /// Creates an empty cache that reads from `store`.
-    pub fn new(store: StoreClient) -> BlockCache {
-        BlockCache { store, cache: Arc::default(), runtime: Handle::current() }
-    }
-
-    /// Returns a handle to the same cache for reading the blocks of recording `id`. The handle sends that id
-    /// with each request, so that the store finds the blocks without searching.
-    pub fn reading(&self, id: RecordingId) -> BlockCache {
-        BlockCache { store: self.store.reading(id), ..self.clone() }
-    }
-
-    /// Returns the client through which the cache reads.
-    pub(crate) fn store(&self) -> &StoreClient {
-        &self.store
-    }
-
-    /// Creates a cache that already contains `blocks`.
-    pub fn with_blocks(store: StoreClient, blocks: Vec<(Hash, Bytes)>) -> BlockCache {
-        let cache = BlockCache::new(store);
-        cache.cache.lock().blocks.extend(blocks);
-        cache
-    }
-
-    /// Returns the blocks with the given hashes, in the same order.
-    #[boxed]
-    pub async fn get(&self, wanted: &[Hash]) -> Result<Vec<Bytes>> {
-        let missing: Vec<Hash> = {
-            let cache = self.cache.lock();
-            wanted.iter().filter(|hash| !cache.blocks.contains_key(hash)).copied().collect()
-        };
-        let mut fetched: HashMap<Hash, Bytes> = HashMap::new();
-        if !missing.is_empty() {
-            let blocks = self.store.get_blocks(&missing).await?;
-            fetched.extend(missing.into_iter().zip(blocks));
-        }
-        // Another task may have cleared the cache since the check above. In that case, fetch all blocks from
-        // the store.
-        match self.insert_and_collect(wanted, fetched) {
-            Some(blocks) => Ok(blocks),
-            None => Ok(self.store.get_blocks(wanted).await?),
-        }
-    }
-
-    /// Returns blocks that are needed only once. This call blocks, so it must not run on an async thread.
-    pub(crate) fn read_uncached(&self, wanted: &[Hash]) -> Result<Vec<Bytes>> {
-        if wanted.is_empty() {
-            return Ok(vec![]);
-        }
-        Ok(self.runtime.block_on(self.store.get_blocks(wanted))?)
-    }
-
-    /// Caches `fetched` and returns the `wanted` blocks, or `None` if one of them is neither fetched nor
-    /// cached.
-    fn insert_and_collect(&self, wanted: &[Hash], fetched: HashMap<Hash, Bytes>) -> Option<Vec<Bytes>> {
-        let mut cache = self.cache.lock();
-        let found =
-            wanted.iter().map(|hash| fetched.get(hash).or_else(|| cache.blocks.get(hash)).cloned()).collect();
-        if cache.bytes > CACHE_BYTES_MAX {
-            cache.blocks.clear();
-            cache.bytes = 0;
-        }
-        for (hash, bytes) in fetched {
-            cache.bytes += bytes.len();
-            cache.blocks.insert(hash, bytes);
-        }
-        found
-    }
-
-    /// Returns the first block of a stored file.
-    pub(crate) async fn image_start(&self, image: &Image) -> Result<Bytes> {
-        let get = async |hash: Hash| {
-            let blocks = self.get(&[hash]).await.with_context(|| format!("cannot fetch {}", image.name));
-            anyhow::Ok(blocks?.swap_remove(0))
-        };
-        let mut block = get(image.index).await?;
-        for _level in ["top index", "index"] {
-            let Some(first) = hashes(&block)?.first().copied() else { return Ok(Bytes::new()) };
-            block = get(first).await?;
-        }
-        Ok(block)
-    }
-
-    /// Returns the contents of a stored file, after verifying its hash.
-    #[boxed]
-    pub async fn image(&self, image: &Image) -> Result<Bytes> {
-        if let Some(bytes) = self.cache.lock().images.get(&image.hash) {
-            return Ok(bytes.clone());
-        }
-        ensure!(
-            image.bytes <= IMAGE_BYTES_MAX,
-            "{} is too large: the limit is {IMAGE_BYTES_MAX} bytes",
-            image.name
-        );
-        let top = self.get(&[image.index]).await.with_context(|| format!("cannot fetch {}", image.name))?;
-        let mut bytes = Vec::with_capacity(image.bytes as usize);
-        for index in self.get(&hashes(&top[0])?).await? {
-            let mut parts = read_ahead(&self.store, &hashes(&index)?, 64);
-            while let Some(part) = parts.try_next().await? {
-                for block in part {
-                    // Enforce the size while reading, because a corrupt index could repeat one hash to
-                    // exhaust memory.
-                    let is_within = (bytes.len() + block.len()) as u64 <= image.bytes;
-                    ensure!(is_within, "the blocks of {} exceed the size given in the manifest", image.name);
-                    bytes.extend_from_slice(&block);
-                }
-            }
-        }
-        ensure!(
-            bytes.len() as u64 == image.bytes && Hash::of(&bytes) == image.hash,
-            "{} does not match its hash in the manifest",
-            image.name
-        );
-        let bytes = Bytes::from(bytes);
-        let mut cache = self.cache.lock();
-        cache.insert_image(image.hash, bytes.clone(), CACHE_BYTES_MAX);
-        Ok(bytes)
-    }
-
-    /// Fetches several files at once.
-    pub(crate) async fn each_image(&self, images: &[Image]) -> Result<Vec<Bytes>> {
-        try_join_all(Vec::from_iter(images.iter().map(|image| self.image(image)))).await
-    }
-
-    /// Fetches the firmware, kernel, initrd, device tree and disks of a built-in machine.
-    #[boxed]
-    pub async fn images(&self, spec: &MachineSpec) -> Result<Images> {
-        let [bios, kernel, initrd, dtb] = [&spec.bios, &spec.kernel, &spec.initrd, &spec.dtb]
-            .map(|image| OptionFuture::from(image.as_ref().map(|image| self.image(image))));
-        let (bios, kernel, initrd, dtb) = tokio::join!(bios, kernel, initrd, dtb);
-        let mut images = Images {
-            bios: bios.transpose()?,
-            kernel: kernel.transpose()?,
-            initrd: initrd.transpose()?,
-            dtb: dtb.transpose()?,
-            drives: vec![],
-        };
-        for drive in &spec.drives {
-            images.drives.push(self.disk(drive).await?.into());
-        }
-        Ok(images)
-    }
-}
-
-/// Blocks the calling thread, so it must be used on a replay thread and never on a Tokio worker thread.
-impl BlockSource for BlockCache {
-    fn blocks(&mut self, hashes: &[Hash]) -> Result<Vec<Vec<u8>>, String> {
-        let blocks = self.runtime.block_on(self.get(hashes)).map_err(|error| format!("{error:#}"))?;
-        Ok(blocks.into_iter().map(|block| block.to_vec()).collect())
-    }
-}
-
 /// Lists the blocks of the snapshot with the given root. Each emulator has such a function for its snapshot format.
 pub type ListBlocks = fn(Hash, &mut dyn BlockSource) -> Result<Vec<Hash>>;
 
@@ -389,25 +190,4 @@ pub(crate) fn referenced_blocks(
         add(list_blocks(snapshot.root, source)?);
     }
     Ok(all)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn image_cache_respects_limit_but_keeps_newest_image() {
-        let mut cache = Cache::default();
-        let mut kept_after = |number: u8, bytes: usize| {
-            cache.insert_image(Hash([number; 32]), Bytes::from(vec![0; bytes]), 100);
-            let mut kept: Vec<u8> = cache.images.keys().map(|hash| hash.0[0]).collect();
-            kept.sort_unstable();
-            kept
-        };
-        assert_eq!(kept_after(1, 60), [1]);
-        assert_eq!(kept_after(2, 40), [1, 2]);
-        assert_eq!(kept_after(3, 1), [3]);
-        assert_eq!(kept_after(4, 101), [4]);
-        assert_eq!(kept_after(5, 1), [5]);
-    }
 }

@@ -1,6 +1,6 @@
 //! Disk images, which are read in blocks and never as a whole.
 //!
-//! A [`DiskImage`] is a user's file, a node's copy of a stored image, or a small image in memory. Storing one
+//! A [`DiskImage`] is a user's file, a stored image, a node's copy of one, or a small image in memory. Storing one
 //! takes two steps. The first step computes its description, which lists the hashes of the blocks that hold
 //! data. The second step asks the store which of these blocks it lacks, and reads only those. The description
 //! of a file is cached, so a file that is unchanged and already stored is not read again.
@@ -9,6 +9,7 @@ mod copies;
 mod description;
 mod description_cache;
 mod recorded;
+mod stored;
 
 pub use crate::blocks::DISK_BYTES_MAX;
 pub use copies::remove_copies;
@@ -32,6 +33,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
+use stored::StoredImage;
 use tokio::task::spawn_blocking;
 
 const BLOCK: u64 = IMAGE_BLOCK_BYTES as u64;
@@ -52,6 +54,7 @@ struct Shared {
 enum Source {
     Memory(Bytes),
     File(ImageFile),
+    Stored(Box<StoredImage>),
 }
 
 struct ImageFile {
@@ -93,16 +96,28 @@ impl DiskImage {
         self.0.bytes
     }
 
-    /// Returns the path of the image's file, or `None` for an image in memory.
+    /// Returns the path of the image's file, if it has one.
     pub fn path(&self) -> Option<&Path> {
         self.file().map(|file| file.path.as_path())
     }
 
     fn file(&self) -> Option<&ImageFile> {
         match &self.0.source {
-            Source::Memory(_) => None,
             Source::File(file) => Some(file),
+            Source::Memory(_) | Source::Stored(_) => None,
         }
+    }
+
+    fn stored(&self) -> Option<&StoredImage> {
+        match &self.0.source {
+            Source::Stored(stored) => Some(stored),
+            Source::Memory(_) | Source::File(_) => None,
+        }
+    }
+
+    /// Returns the image with all of its data on this host. This call blocks.
+    pub(crate) fn fetched(&self) -> Result<DiskImage> {
+        self.stored().map_or_else(|| Ok(self.clone()), StoredImage::as_file)
     }
 
     /// Returns the image's first block, which holds the header of any image format.
@@ -152,7 +167,7 @@ impl DiskImage {
         let file = File::create_new(path).with_context(context)?;
         file.set_len(self.bytes()).with_context(context)?;
         let mut from = 0;
-        while let Some(number) = self.next_block(from) {
+        while let Some(number) = self.next_block(from)? {
             file.write_all_at(&self.block(number)?, u64::from(number) * BLOCK).with_context(context)?;
             from = number + 1;
         }
@@ -165,14 +180,23 @@ impl DiskImage {
         if Arc::ptr_eq(&self.0, &other.0) {
             return Ok(());
         }
-        let mut from = 0;
-        while let Some(number) = self.next_block(from).into_iter().chain(other.next_block(from)).min() {
+        // Each image's next block is searched for only once, because the search can be long.
+        let mut next = [self.next_block(0)?, other.next_block(0)?];
+        while let Some(number) = next.into_iter().flatten().min() {
+            for (next, image) in next.iter_mut().zip([self, other]).filter(|(next, _)| **next == Some(number))
+            {
+                *next = image.next_block(number + 1)?;
+            }
+            if let Some((ours, theirs)) = self.stored().zip(other.stored())
+                && ours.hash(number)? == theirs.hash(number)?
+            {
+                continue;
+            }
             let ours = self.block(number)?;
             let theirs = other.block(number)?;
             if ours != theirs {
                 visit(u64::from(number) * BLOCK, &ours, &theirs);
             }
-            from = number + 1;
         }
         Ok(())
     }
@@ -208,15 +232,18 @@ impl DiskImage {
     }
 
     /// Returns the first block from number `from` on that is not entirely in a hole.
-    fn next_block(&self, from: u32) -> Option<u32> {
+    fn next_block(&self, from: u32) -> Result<Option<u32>, BadFile> {
+        if let Some(stored) = self.stored() {
+            return stored.next_block(from).map_err(|error| self.error(format!("{error:#}")));
+        }
         let at = u64::from(from) * BLOCK;
         let data = match self.file().map(|file| seek(&file.file, SeekFrom::Data(at))) {
             Some(Ok(data)) => data.max(at),
-            Some(Err(rustix::io::Errno::NXIO)) => return None,
+            Some(Err(rustix::io::Errno::NXIO)) => return Ok(None),
             // Memory, block devices and some file systems do not report holes.
             Some(Err(_)) | None => at,
         };
-        (data < self.bytes()).then_some((data / BLOCK) as u32)
+        Ok((data < self.bytes()).then_some((data / BLOCK) as u32))
     }
 
     fn block(&self, number: u32) -> Result<Vec<u8>, BadFile> {
@@ -280,8 +307,23 @@ impl ReadImage for DiskImage {
                 padding.fill(0);
                 file.read_exact_at(data, at)
             }
+            Source::Stored(stored) => read_blocks(at, out, |number| {
+                stored.block(number).map_err(|error| io::Error::other(format!("{error:#}")))
+            }),
         }
     }
+}
+
+/// Fills `out` with the bytes at offset `at` of an image whose blocks `block` returns.
+fn read_blocks(mut at: u64, mut out: &mut [u8], block: impl Fn(u32) -> io::Result<Bytes>) -> io::Result<()> {
+    while !out.is_empty() {
+        let offset = at % BLOCK;
+        let (part, rest) = out.split_at_mut(out.len().min((BLOCK - offset) as usize));
+        block((at / BLOCK) as u32)?.read_at(offset, part)?;
+        at += part.len() as u64;
+        out = rest;
+    }
+    Ok(())
 }
 
 impl ImageFile {

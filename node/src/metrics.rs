@@ -1,5 +1,6 @@
 //! The OpenTelemetry metrics of worker nodes and recorders.
 
+use bytes::Bytes;
 use heddle_link::telemetry::{meter, seconds};
 use heddle_proto::Outcome;
 use heddle_proto::verdict::TaskResult;
@@ -23,6 +24,7 @@ pub(crate) struct Metrics {
     paused: Gauge<u64>,
     divergences: Counter<u64>,
     repairs: Counter<u64>,
+    read: Counter<u64>,
 }
 
 impl Metrics {
@@ -45,6 +47,11 @@ impl Metrics {
                 "heddle.node.repairs",
                 "Recordings whose damaged copy was repaired, by location",
             ),
+            read: meter()
+                .u64_counter("heddle.node.read")
+                .with_unit("By")
+                .with_description("Bytes of blocks and logs that were read, by source")
+                .build(),
             paused: meter()
                 .u64_gauge("heddle.record.paused")
                 .with_description("Guests that are paused until the store accepts their recorded data")
@@ -79,6 +86,12 @@ impl Metrics {
     /// Records that a task repaired this many recordings in `location`, which is `archive` or `backup`.
     pub(crate) fn record_repairs(&self, location: &'static str, recordings: u64) {
         self.repairs.add(recordings, &[KeyValue::new("location", location)]);
+    }
+
+    /// Records that `parts` were read from `source`, which is `cache`, `archive` or `replicas`.
+    pub(crate) fn record_read<'a>(&self, source: &'static str, parts: impl IntoIterator<Item = &'a Bytes>) {
+        let bytes = parts.into_iter().map(|part| part.len() as u64).sum();
+        self.read.add(bytes, &[KeyValue::new("source", source)]);
     }
 
     /// Records whether this recorder's guest is paused, waiting for the store.

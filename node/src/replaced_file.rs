@@ -63,14 +63,14 @@ pub(crate) fn no_effect(icount: u64, inputs: Vec<String>) -> Finding {
     Finding { icount, kind: "inputs".into(), inputs, ..Finding::default() }
 }
 
-/// Returns the size that a QEMU guest sees of the disk image `name`, which must have the format of `recorded`.
-pub(crate) fn disk_bytes(recorded: &QemuDisk, name: &str, image: &DiskImage) -> Result<u64> {
+/// Returns the size that a QEMU guest sees of the disk image `name`, which has `bytes` bytes and starts with `head`.
+/// The image must have the format of `recorded`.
+pub(crate) fn disk_bytes(recorded: &QemuDisk, name: &str, bytes: u64, head: &[u8]) -> Result<u64> {
     if recorded.format != "qcow2" {
         // Recordings of releases up to 0.5.0 omit a partial last sector, so their replacements must omit it too.
         let rounds_down = recorded.guest_bytes < recorded.image.bytes;
-        return Ok(if rounds_down { image.bytes() / 512 * 512 } else { image.bytes().next_multiple_of(512) });
+        return Ok(if rounds_down { bytes / 512 * 512 } else { bytes.next_multiple_of(512) });
     }
-    let head = image.head()?;
     let size = head.get(QCOW2_SIZE..).and_then(<[u8]>::first_chunk).filter(|_| head.starts_with(b"QFI\xfb"));
     let size = size.with_context(|| {
         format!(

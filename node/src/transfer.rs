@@ -4,7 +4,7 @@
 
 pub mod sources;
 
-use crate::blocks::{BlockCache, image_blocks, images_of, put_missing, read_ahead};
+use crate::blocks::{BlockCache, image_blocks, images_of, put_missing};
 use crate::completeness;
 use crate::container::{Attachments, Container, Summary, Writer, blocks_of, snapshot_lister};
 use crate::delivery::import::ImportWriter;
@@ -71,7 +71,7 @@ pub async fn export(
     let in_log = blocks_in_log(store, &manifest, &row).await?;
     let hashes =
         tokio::task::spawn_blocking(move || blocks_of(&manifest, &entries, in_log, &mut cache)).await??;
-    let mut batches = read_ahead(store, &hashes, BLOCKS_PER_REQUEST);
+    let mut batches = BlockCache::new(store.clone()).read_ahead(&hashes, BLOCKS_PER_REQUEST);
     for part in hashes.chunks(BLOCKS_PER_REQUEST) {
         let blocks = batches.try_next().await?.context("the store sent too few blocks")?;
         for (hash, block) in part.iter().zip(blocks) {

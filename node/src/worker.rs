@@ -9,6 +9,7 @@ mod queries;
 mod task_build;
 
 use crate::backend::{Emulators, TaskContext};
+use crate::blocks::DiskCache;
 use crate::control::Control;
 use crate::error::Unsupported;
 use crate::guest::GuestConsoles;
@@ -16,6 +17,7 @@ use crate::qemu::install::offer::QemuOffer;
 use crate::qemu::install::uploaded::UploadedEmulators;
 use crate::slots::Slots;
 use anyhow::{Context, Result};
+use heddle_archive::Catalog;
 use heddle_link::boxed;
 use heddle_link::channel::{self, Channel};
 use heddle_link::serve::Ready;
@@ -77,6 +79,8 @@ pub struct NodeConfig {
     pub allows_all_plugins: bool,
     /// The memory that all tasks together may use, in MiB. `None` means the host's memory.
     pub memory_mib: Option<u32>,
+    /// The cache that keeps fetched data on disk.
+    pub block_cache: Option<DiskCache>,
 }
 
 impl NodeConfig {
@@ -146,8 +150,11 @@ impl Worker {
                 .with_all_plugins(config.allows_all_plugins),
             allows_injected_faults: config.offers_injected_faults,
         };
+        let catalog = Catalog::new(store.clone(), coordinator.clone());
+        let mut context = TaskContext::new(store, coordinator, config.coordinator.clone(), emulators);
+        context.blocks = context.blocks.for_node(catalog, config.block_cache.clone());
         Ok(Worker {
-            context: TaskContext::new(store, coordinator, config.coordinator.clone(), emulators),
+            context,
             console_index: QueriesClient::new(channel),
             running: Arc::default(),
             instructions_replayed: Arc::default(),

@@ -9,14 +9,15 @@
 
 use super::exported::{symbol, symbol_or_local};
 use super::internals::Opaque;
-use super::usleep;
+use super::{disks, usleep};
 use core::ffi::{CStr, c_char, c_int, c_void};
 use core::ptr::null_mut;
 
 /// QEMU's `BlockDriverState`.
 type Node = *mut c_void;
 
-/// The most polls for the requests in flight. One without progress takes a millisecond.
+/// The most polls for the requests in flight. One without progress takes a millisecond. Those during which the node
+/// fetches a block do not count.
 const POLLS_MAX: u32 = 5000;
 
 /// Flushes every qcow2 image.
@@ -44,7 +45,9 @@ pub fn finish_requests() -> Option<()> {
         // The last argument excludes the nodes above the image. It is the third since QEMU 8.0. Before that, the third is a
         // pointer that is only compared.
         while images.clone().any(|image| is_busy(image, 0, 1, 1)) {
-            polls.next()?;
+            if !disks::is_waiting() {
+                polls.next()?;
+            }
             if !poll(context(), false) {
                 usleep(1000);
             }

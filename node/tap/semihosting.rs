@@ -262,6 +262,9 @@ pub unsafe extern "C" fn close(fd: c_int) -> c_int {
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn lseek64(fd: c_int, offset: i64, whence: c_int) -> i64 {
+    if let Some(found) = crate::disks::seek(fd, offset, whence) {
+        return found;
+    }
     let perform = || on_fd(Call::Seek, fd, |fd| libc::lseek64(fd, offset, whence));
     // SAFETY: the argument is a number.
     unsafe { requested(c"seek to %ld\n", [offset as usize, 0], perform) }

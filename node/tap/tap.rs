@@ -213,6 +213,7 @@ mod deadlock;
 mod debugger;
 mod devices;
 mod directory;
+mod disks;
 mod entropy;
 mod exported;
 mod final_state;
@@ -412,6 +413,7 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     if stream.is_null() {
         return stream;
     }
+    disks::connect();
     sleep::map_holds();
     semihosting::start();
     directory::prepare();

@@ -5,6 +5,7 @@ use clap::{Args as ClapArgs, Subcommand};
 use heddle_coordinator::Retention;
 use heddle_link::access::Role;
 use heddle_proto::selector::Selector;
+use heddle_proto::units::parse_size;
 use heddle_web::PublicUrl;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -265,6 +266,9 @@ pub enum Serve {
         /// If a replay's files fit but its guest's RAM might not, the node runs no other replay at the same time.
         #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
         memory: Option<u32>,
+        /// The options of the block cache.
+        #[command(flatten)]
+        block_cache: BlockCacheArgs,
         /// The access control options.
         #[command(flatten)]
         access: AccessArgs,
@@ -272,6 +276,18 @@ pub enum Serve {
         #[arg(long, hide = true)]
         with_parent: bool,
     },
+}
+
+/// The options of the cache in which a node keeps the data that it has fetched.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct BlockCacheArgs {
+    /// Directory in which to cache the data of recordings. Several nodes may share it. Defaults to
+    /// ~/.cache/heddle/blocks.
+    #[arg(long, env = "HEDDLE_BLOCK_CACHE", value_name = "DIR")]
+    pub block_cache: Option<PathBuf>,
+    /// Size limit of that cache. 0 turns the cache off.
+    #[arg(long, env = "HEDDLE_BLOCK_CACHE_SIZE", default_value = "10G", value_name = "SIZE", value_parser = parse_size)]
+    pub block_cache_size: u64,
 }
 
 /// The access control options of a server that runs with `--tls`.

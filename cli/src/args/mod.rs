@@ -34,8 +34,8 @@ pub use bench::{
     BenchVerify,
 };
 pub use cluster::{
-    AccessArgs, Certificate, DEFAULT_LEASE_MS, DEFAULT_SHARDS, Demo, Doctor, MembershipTimeout,
-    ReplicaCommand, Scrub, Serve, Token, Ui, Up,
+    AccessArgs, BlockCacheArgs, Certificate, DEFAULT_LEASE_MS, DEFAULT_SHARDS, Demo, Doctor,
+    MembershipTimeout, ReplicaCommand, Scrub, Serve, Token, Ui, Up,
 };
 pub use exec::{Exec, KeepRecordings, Shim, StandInOptions};
 pub use inspect::{Debug, Describe, Diff, Dump, Events, Get, Kind, Plot, State};

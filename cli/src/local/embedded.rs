@@ -129,6 +129,8 @@ impl Embedded {
             emulators: None,
             allows_all_plugins: true,
             memory_mib: None,
+            // The replica has the data on the same disk.
+            block_cache: None,
         })?;
         let finder = worker.clone();
         coordinator.set_build_finder(move |names| {

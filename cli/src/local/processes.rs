@@ -197,6 +197,10 @@ impl LocalCluster {
             for program in &self.config.qemu {
                 command.arg("--qemu").arg(program);
             }
+            // The replicas are on this host, so a small cache is enough. Earlier releases ignore the variables.
+            let cache = self.config.dir.join("cache").into_os_string();
+            let defaults = [("HEDDLE_BLOCK_CACHE", cache), ("HEDDLE_BLOCK_CACHE_SIZE", "1G".into())];
+            command.envs(defaults.into_iter().filter(|(name, _)| std::env::var_os(name).is_none()));
             replicas(&mut command);
         }
         if let Some(dir) = &self.config.tls {

@@ -110,6 +110,7 @@ pub async fn run(command: args::Serve) -> Result<()> {
             qemu,
             emulators,
             memory,
+            block_cache,
             access: door,
             with_parent,
         } => {
@@ -126,6 +127,7 @@ pub async fn run(command: args::Serve) -> Result<()> {
                 qemu,
                 emulators,
                 memory,
+                block_cache,
                 with_parent,
             };
             node::run(options).await

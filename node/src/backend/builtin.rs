@@ -1,9 +1,10 @@
 //! The backend for the built-in machine.
 //!
-//! A task must hold one of the node's slots to run an emulator. This backend downloads a span's data before
-//! it waits for a slot, so that it never holds a slot during that download.
+//! A task must hold one of the node's slots to run an emulator. This backend downloads a span's files, log and
+//! snapshot before it waits for a slot. Only the blocks of disks are fetched while the guest runs.
 
 use super::{Backend, Comparison, Recording, Rerun, SpanRequest, TaskContext, rerun};
+use crate::blocks::BlockCache;
 use crate::bounds::bounds_before;
 use crate::builtin::debug::RecordingOrigin;
 use crate::builtin::range::note_unchecked_end;
@@ -51,7 +52,8 @@ impl Backend for BuiltinBackend {
         mut control: Control,
     ) -> Result<Replayed> {
         let (span, build) = fetch(recording, &request).await?;
-        let span = compare::with_overrides(span, &request.overrides).await?;
+        let blocks = span.blocks();
+        let span = blocks.unless_disk_failed(compare::with_overrides(span, &request.overrides).await)?;
         if !request.overrides.is_empty() {
             // Never hand this replay off. The rest of the hunt would start at the snapshot of the handoff,
             // which a machine with the recorded files cannot restore.
@@ -60,7 +62,7 @@ impl Backend for BuiltinBackend {
         // Restore the snapshot before waiting for a slot, because restoring it downloads its blocks.
         let ready = replay::prepare(span, build).await?;
         let _slot = control.acquire_slot().await;
-        let mut replayed = ready.replay(control).instrument(run_span()).await?;
+        let mut replayed = run(blocks, ready.replay(control)).await?;
         if let (TaskResult::Replay(verdict), Some((_, positions))) =
             (&mut replayed.result, recording.manifest.builtin())
             && recording.row.state == RecordingState::Cut
@@ -80,7 +82,7 @@ impl Backend for BuiltinBackend {
     ) -> Result<Vec<u64>> {
         let (span, build) = fetch(recording, &span).await?;
         let _slot = control.acquire_slot().await;
-        index::index(&recording.context.store, span, build, count, control).instrument(run_span()).await
+        run(span.blocks(), index::index(&recording.context.store, span, build, count, control)).await
     }
 
     async fn compare(
@@ -93,9 +95,9 @@ impl Backend for BuiltinBackend {
         let (span, build) = fetch(recording, &request).await?;
         let _slot = control.acquire_slot().await;
         let (finding, replayed_instructions) = if request.overrides.is_empty() {
-            compare::compare(span, build, every_instruction, control).instrument(run_span()).await?
+            run(span.blocks(), compare::compare(span, build, every_instruction, control)).await?
         } else {
-            compare::first_effect(span, build, &request.overrides, control).instrument(run_span()).await?
+            run(span.blocks(), compare::first_effect(span, build, &request.overrides, control)).await?
         };
         Ok(Comparison { finding, replayed_instructions, explanation: None })
     }
@@ -114,7 +116,7 @@ impl Backend for BuiltinBackend {
     ) -> Result<(Observed, Option<Probe>)> {
         let (span, build) = fetch(recording, &SpanRequest { bounds, ..SpanRequest::default() }).await?;
         let _slot = control.acquire_slot().await;
-        observe::observe(span, build, job, probe, control).instrument(run_span()).await
+        run(span.blocks(), observe::observe(span, build, job, probe, control)).await
     }
 
     async fn unwind(
@@ -126,8 +128,7 @@ impl Backend for BuiltinBackend {
     ) -> Result<(Vec<Backtrace>, u32)> {
         let origin = origin(recording).await?;
         let _slot = control.acquire_slot().await;
-        tokio::task::spawn_blocking(move || paused::unwind_at(origin, &moments, &symbols.table, &control))
-            .await?
+        origin.inspect(move |origin| paused::unwind_at(origin, &moments, &symbols.table, &control)).await
     }
 
     async fn kernel_symbols(
@@ -143,15 +144,14 @@ impl Backend for BuiltinBackend {
         }
         let origin = origin(recording).await?;
         let _slot = control.acquire_slot().await;
-        tokio::task::spawn_blocking(move || Ok(paused::kernel_symbols(origin.session_at(icount)?.machine())))
-            .await?
+        origin.inspect(move |origin| Ok(paused::kernel_symbols(origin.session_at(icount)?.machine()))).await
     }
 
     async fn icount_at_time(&self, recording: &Recording, time: Duration) -> Result<Option<u64>> {
         let origin = origin(recording).await?;
         let end = recording.row.committed_icount;
         let time_ns = i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
-        tokio::task::spawn_blocking(move || debug::icount_at_time(origin, end, time_ns)).await?
+        origin.inspect(move |origin| debug::icount_at_time(origin, end, time_ns)).await
     }
 
     async fn console_icounts(&self, _: &Recording, replayed: &Replayed) -> Result<Vec<u64>> {
@@ -163,8 +163,7 @@ impl Backend for BuiltinBackend {
 async fn fetch(recording: &Recording, request: &SpanRequest) -> Result<(Span, Build)> {
     let context = &recording.context;
     let build = context.builtin_build(request.build_name(recording))?;
-    let span =
-        Span::fetch_for_row(&context.store, &context.blocks, recording.row.clone(), request.bounds.clone());
+    let span = Span::fetch_for_row(&context.blocks, recording.row.clone(), request.bounds.clone());
     Ok((span.instrument(part_of_trace(|| info_span!("fetch"))).await?, build))
 }
 
@@ -172,6 +171,7 @@ async fn origin(recording: &Recording) -> Result<RecordingOrigin> {
     RecordingOrigin::fetch(&recording.context.store, &recording.context.blocks, recording.manifest.id).await
 }
 
-fn run_span() -> tracing::Span {
-    part_of_trace(|| info_span!("run"))
+/// Runs an emulator whose disks are read through `blocks`.
+async fn run<T>(blocks: BlockCache, work: impl Future<Output = Result<T>>) -> Result<T> {
+    blocks.unless_disk_failed(work.instrument(part_of_trace(|| info_span!("run"))).await)
 }

@@ -51,6 +51,6 @@ impl Recording {
 
     /// Returns the final state in the recording's log.
     pub(super) async fn final_state(&self) -> Result<Option<String>> {
-        Ok(Ending::fetch(&self.context.store, &self.manifest, &self.row).await?.state)
+        Ok(Ending::fetch(&self.context.blocks, &self.manifest, &self.row).await?.state)
     }
 }

@@ -57,8 +57,8 @@ pub(crate) async fn with_overrides(mut span: Span, overrides: &Overrides) -> Res
     for (number, image) in &overrides.disks {
         let recorded = span.manifest().builtin().and_then(|(machine, _)| machine.drives.get(*number));
         let recorded = recorded.with_context(|| format!("the recording has no disk {number}"))?;
-        let recorded = blocks.disk(recorded).await?;
-        let replacement = blocks.disk(image).await?;
+        let recorded = blocks.disk_on_demand(recorded).await?;
+        let replacement = blocks.disk_on_demand(image).await?;
         span.images.drives[*number] = replacement.clone().into();
         let compare = move || replaced_file::compare_disks(&recorded, &replacement, |_, _| {});
         span.replaced.push(tokio::task::spawn_blocking(compare).await??.describe(&image.name));

@@ -39,6 +39,15 @@ impl RecordingOrigin {
         Ok(RecordingOrigin { blocks: span.blocks(), span, build, snapshots })
     }
 
+    /// Calls `inspect` on a blocking thread. Fails if one of its sessions could not fetch a block of a disk.
+    pub(crate) async fn inspect<T: Send + 'static>(
+        self,
+        inspect: impl FnOnce(RecordingOrigin) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let blocks = self.blocks.clone();
+        blocks.unless_disk_failed(tokio::task::spawn_blocking(move || inspect(self)).await?)
+    }
+
     /// Starts a session and moves it to `icount`, or to the end of the replay if that comes first. Blocks the thread.
     pub(crate) fn session_at(self, icount: u64) -> Result<Session> {
         let mut session = Session::new(Box::new(self)).map_err(|error| anyhow!(error))?;
@@ -94,8 +103,10 @@ pub(crate) async fn serve(origin: RecordingOrigin, icount: u64, options: DebugOp
     let socket = GdbSocket::new()?;
     let (listener, address) = listen(options.listen.as_deref(), &socket)?;
     let mut server = GdbServer::spawn(move |ready| {
+        let blocks = origin.blocks.clone();
         let mut session = origin.session_at(icount)?;
         session.settle();
+        blocks.unless_disk_failed(Ok(()))?;
         let pc = session.machine().hart().pc;
         // gdb starts in the first thread, which is hart 0.
         let hart = session.machine().current_hart();

@@ -66,13 +66,12 @@ impl Span {
         bounds: v1::SpanBounds,
     ) -> Result<Span> {
         let row = store.get(id).await.context("cannot look up the recording")?;
-        Span::fetch_for_row(store, blocks, row, bounds).await
+        Span::fetch_for_row(blocks, row, bounds).await
     }
 
     /// Like [`Span::fetch`], for a caller that already has the recording's row.
     #[boxed]
     pub async fn fetch_for_row(
-        store: &StoreClient,
         blocks: &BlockCache,
         row: v1::RecordingRow,
         bounds: v1::SpanBounds,
@@ -80,12 +79,11 @@ impl Span {
         let manifest = Manifest::decode(&row.manifest)?;
         let bounds = with_start_snapshot(&manifest, &row, bounds)?;
         let id = manifest.id;
-        let blocks = blocks.reading(id);
+        let blocks = blocks.for_row(id, &row);
         let (machine, _) =
             manifest.builtin().context("the recording was made with QEMU, not with the built-in machine")?;
         let images = blocks.images(machine).await?;
-        let chunks =
-            store.read(id, bounds.from_event, bounds.to_event).await.context("cannot read the log")?;
+        let chunks = blocks.log(id, bounds.from_event, bounds.to_event).await?;
         let end = match bounds.to_event {
             0 if row.state == RecordingState::Sealed => LogEnd::Complete,
             0 => LogEnd::Truncated,
@@ -104,7 +102,7 @@ impl Span {
         &self.manifest.build
     }
 
-    /// Returns the cache from which the recording's snapshot blocks are read.
+    /// Returns the cache from which the recording's snapshots and disks are read.
     pub(crate) fn blocks(&self) -> BlockCache {
         self.blocks.clone()
     }

@@ -1,18 +1,17 @@
-//! Fetches stored disk images into sparse temporary files, which all tasks of a process share.
+//! Fetches whole disk images into sparse temporary files, which all tasks of a process share.
 //!
-//! A copy is kept for a while after its last use, because the next task is often another span of the same
-//! recording.
+//! A rerun needs such a copy, because a guest that is being recorded must not depend on the store. So does a QEMU
+//! without the tap. A copy is kept for a while after its last use, because the next task often has the same disk.
 
 use super::description::{ZERO_BLOCK, ZERO_INDEX, block_bytes, is_zero};
 use super::{BATCH_BLOCKS, BLOCK, DiskImage, ImageFile, Source};
-use crate::blocks::{BlockCache, INDEX_HASHES, index_entries, read_ahead, top_entries};
+use crate::blocks::{BlockCache, INDEX_HASHES, index_entries, top_entries};
 use anyhow::{Context, Result, ensure};
 use futures_util::TryStreamExt;
 use heddle_link::boxed;
 use heddle_link::temporary::Temporary;
 use heddle_proto::Hash;
 use heddle_proto::manifest::Image;
-use heddle_store::StoreClient;
 use parking_lot::Mutex;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -46,7 +45,7 @@ impl BlockCache {
     #[boxed]
     pub async fn disk_file(&self, image: &Image) -> Result<DiskImage> {
         let copy = find_or_add(image).context("cannot create a directory for a disk image")?;
-        let fetched = copy.image.get_or_try_init(|| fetch(self.store(), image, copy.dir.clone())).await;
+        let fetched = copy.image.get_or_try_init(|| fetch(self, image, copy.dir.clone())).await;
         fetched.cloned().with_context(|| format!("cannot fetch {}", image.name))
     }
 
@@ -123,15 +122,15 @@ async fn remove_when_idle(watched: Weak<LocalCopy>) {
     }
 }
 
-async fn fetch(store: &StoreClient, image: &Image, dir: Arc<Temporary>) -> Result<DiskImage> {
-    let top = store.get_blocks(&[image.index]).await?;
+async fn fetch(blocks: &BlockCache, image: &Image, dir: Arc<Temporary>) -> Result<DiskImage> {
+    let top = blocks.get(&[image.index]).await?;
     let indexes = top_entries(image, &top[0])?;
     let path = dir.path().join("image");
     // An attempt that was cancelled leaves its file behind.
     let _ = fs::remove_file(&path);
     let file = File::options().read(true).write(true).create_new(true).mode(0o400).open(&path);
     let file = file.with_context(|| write_error(&path))?;
-    if let Err(error) = download(store, image, &indexes, &file, &path).await {
+    if let Err(error) = download(blocks, image, &indexes, &file, &path).await {
         // Free the space at once, because the file system may be full.
         let _ = fs::remove_file(&path);
         return Err(error);
@@ -142,7 +141,7 @@ async fn fetch(store: &StoreClient, image: &Image, dir: Arc<Temporary>) -> Resul
 
 /// Writes the data blocks that the index blocks `indexes` list to `file`, and leaves holes for zeros.
 async fn download(
-    store: &StoreClient,
+    blocks: &BlockCache,
     image: &Image,
     indexes: &[Hash],
     file: &File,
@@ -151,10 +150,10 @@ async fn download(
     file.set_len(image.bytes).with_context(|| write_error(path))?;
     let file = Arc::new(file.try_clone().with_context(|| write_error(path))?);
     for (index, hash) in indexes.iter().enumerate().filter(|(_, hash)| **hash != *ZERO_INDEX) {
-        let entries = index_entries(image, index, &store.get_blocks(&[*hash]).await?[0])?;
+        let entries = index_entries(image, index, &blocks.get(&[*hash]).await?[0])?;
         let data = ((index * INDEX_HASHES) as u32..).zip(entries).filter(|(_, hash)| *hash != *ZERO_BLOCK);
         let (numbers, hashes): (Vec<u32>, Vec<Hash>) = data.unzip();
-        let mut batches = read_ahead(store, &hashes, BATCH_BLOCKS);
+        let mut batches = blocks.read_ahead(&hashes, BATCH_BLOCKS);
         for numbers in numbers.chunks(BATCH_BLOCKS) {
             let batch = batches.try_next().await?.context("the store sent too few blocks")?;
             let blocks = Vec::from_iter(numbers.iter().copied().zip(batch));

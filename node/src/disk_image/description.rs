@@ -60,7 +60,7 @@ impl Description {
         let mut whole = (bytes <= IMAGE_BYTES_MAX).then(blake3::Hasher::new);
         let mut data = vec![];
         let mut from = 0;
-        while let Some(number) = image.next_block(from) {
+        while let Some(number) = image.next_block(from)? {
             let block = image.block(number)?;
             if let Some(whole) = &mut whole {
                 pad_with_zeros(whole, u64::from(number) * BLOCK).update(&block);

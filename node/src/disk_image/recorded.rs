@@ -3,8 +3,8 @@
 //! The guest must see the stored image, even if the user overwrites its file while the guest runs. Each block
 //! that is read from the file is therefore verified, and a block that has changed is fetched from the store.
 
-use super::description::Description;
-use super::{BLOCK, DiskImage};
+use super::description::{Description, ZEROS};
+use super::{DiskImage, read_blocks};
 use anyhow::Result;
 use bytes::Bytes;
 use heddle_proto::{Hash, RecordingId};
@@ -60,18 +60,10 @@ impl RecordedImage {
 }
 
 impl ReadImage for RecordedImage {
-    fn read_at(&self, mut at: u64, mut out: &mut [u8]) -> io::Result<()> {
-        while !out.is_empty() {
-            let number = (at / BLOCK) as u32;
-            let offset = at % BLOCK;
-            let (part, rest) = out.split_at_mut(out.len().min((BLOCK - offset) as usize));
-            match self.description.data_hash(number) {
-                Some(hash) => self.block(number, hash)?.read_at(offset, part)?,
-                None => part.fill(0),
-            }
-            at += part.len() as u64;
-            out = rest;
-        }
-        Ok(())
+    fn read_at(&self, at: u64, out: &mut [u8]) -> io::Result<()> {
+        read_blocks(at, out, |number| match self.description.data_hash(number) {
+            Some(hash) => self.block(number, hash),
+            None => Ok(Bytes::from_static(&ZEROS)),
+        })
     }
 }

@@ -7,6 +7,7 @@ mod threads;
 
 use crate::blocks::BlockCache;
 use crate::bounds::{bounds_before, bounds_from};
+use crate::error::Inconclusive;
 use crate::gdb_server::{DebugOptions, GdbServer, GdbSocket, GdbTarget};
 use crate::qemu::gdb_link::GdbLink;
 use crate::qemu::install::builds::QemuBuild;
@@ -150,6 +151,7 @@ impl Replays {
         };
         let nearest = bounds_before(row, limit.saturating_sub(1));
         match replay_from(nearest.clone()) {
+            Err(error) if error.is::<Inconclusive>() => Err(error),
             // The snapshot may be the cause, because QEMU's snapshots omit the state of some devices.
             Err(error) if !nearest.snapshot_root.is_empty() && !self.stop.load(Ordering::Relaxed) => {
                 (self.options.notify)(&format!(

@@ -1,6 +1,7 @@
 //! Replays a span of a QEMU recording with a plugin: Heddle's own (`node/plugin`), or a user's.
 
 use crate::control::Control;
+use crate::error::Inconclusive;
 use crate::error::{QueryError, Unsupported};
 use crate::observe::counts::SpanCounts;
 use crate::observe::instructions::InstructionSet;
@@ -172,7 +173,8 @@ pub(crate) fn run_user_plugin(
 pub(super) fn load_failure(error: &anyhow::Error) -> Option<String> {
     let text = format!("{error:#}");
     let is_refusal = ["Could not load plugin", "-plugin"].iter().any(|refusal| text.contains(refusal));
-    is_refusal.then(|| text.trim_start_matches("QEMU exited during the replay: ").trim().into())
+    (is_refusal && !error.is::<Inconclusive>())
+        .then(|| text.trim_start_matches("QEMU exited during the replay: ").trim().into())
 }
 
 fn run(span: &QemuSpan, build: &QemuBuild, control: &Control) -> Result<(Verdict, RunningReplay)> {

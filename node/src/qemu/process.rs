@@ -2,6 +2,7 @@
 //! child.
 
 pub(crate) mod device_log;
+pub mod disk_server;
 pub mod event_reader;
 pub(crate) mod heap;
 pub(crate) mod host_access;
@@ -15,6 +16,7 @@ pub mod stopper;
 pub mod stopwatch;
 
 use crate::error::Inconclusive;
+use crate::qemu::process::disk_server::{DiskServer, DiskStatus};
 use crate::qemu::process::qmp::Qmp;
 use crate::qemu::process::ring::{Ring, Stage, TapMode, write_tap};
 use crate::qemu::process::sandbox::{SandboxPolicy, Starter};
@@ -129,6 +131,8 @@ pub struct Launch<'a> {
     pub running_cpu: u8,
     /// The icount at which a pause drops the waiting network packets, as in plain QEMU.
     pub drops_packets_at: Option<u64>,
+    /// The server through which QEMU reads its disk images, unless they are files.
+    pub disks: Option<&'a DiskServer>,
 }
 
 /// The error for a QEMU that exited before it opened its log, or before it created its machine.
@@ -165,6 +169,7 @@ pub struct Process {
     /// Whether QEMU is replaying and Heddle has not killed it, so that only the host can have sent a signal.
     is_replaying: bool,
     cancel: Arc<AtomicBool>,
+    disks: Arc<DiskStatus>,
     _core: Option<File>,
     /// This field must be dropped last, because QEMU is killed when the thread that started it exits.
     _starter: Option<Starter>,
@@ -261,6 +266,7 @@ impl Process {
             stderr,
             is_replaying: launch.mode != TapMode::Record,
             cancel: Arc::default(),
+            disks: launch.disks.map(DiskServer::status).unwrap_or_default(),
             _core: None,
             _starter: starter,
         };
@@ -393,7 +399,7 @@ impl Process {
 
     /// Starts to measure QEMU's own time.
     pub fn stopwatch(&self) -> Stopwatch {
-        Stopwatch::start(self.pid(), self.cancel.clone())
+        Stopwatch::start(self.pid(), self.cancel.clone()).with_disks(self.disks.clone())
     }
 
     /// Waits until QEMU has created its machine, and returns its monitor. Fails with [`ExitedEarly`] if `program` exits instead.

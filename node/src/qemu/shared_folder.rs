@@ -19,9 +19,8 @@ pub(crate) fn join_next(pieces: &mut VecDeque<Piece>, source: &BlockCache) -> Re
         Piece::Block(part) => Some(part.hash),
         Piece::Bytes(_) => None,
     });
-    let blocks = source
-        .read_uncached(&Vec::from_iter(hashes))
-        .context("cannot fetch the files that the guest read")?;
+    let blocks =
+        source.read_once(&Vec::from_iter(hashes)).context("cannot fetch the files that the guest read")?;
     let mut blocks = blocks.into_iter();
     let mut joined = vec![];
     for piece in next {

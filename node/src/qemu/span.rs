@@ -93,15 +93,15 @@ impl QemuSpan {
         id: RecordingId,
         bounds: v1::SpanBounds,
     ) -> Result<QemuSpan> {
-        let blocks = blocks.reading(id);
         let row = store.get(id).await.context("cannot look up the recording")?;
+        let blocks = blocks.for_row(id, &row);
         let manifest = Manifest::decode(&row.manifest)?;
         let bounds = with_start_snapshot(&manifest, &row, bounds)?;
         let spec = manifest.qemu().context("the recording was not made with QEMU")?;
         let mut span = QemuSpan::fetch_without_log(&blocks, &manifest).await?;
         span.is_last = bounds.to_event == 0;
         if span.is_last {
-            span.find_end(store, &row).await?;
+            span.find_end(&row).await?;
         } else {
             let digest = (!bounds.to_digest.is_empty()).then(|| Hash::from_slice(&bounds.to_digest));
             span.set_end(
@@ -113,7 +113,7 @@ impl QemuSpan {
         let to = span.to;
         let end = span.end;
         let beyond = (to.event + SAVING_READS_MAX).min(row.committed_events);
-        let mut events = read_events(store, id, bounds.from_event, beyond).await?;
+        let mut events = read_events(&blocks, id, bounds.from_event, beyond).await?;
         let mut skipped = BTreeSet::new();
         for snapshot in &row.snapshots {
             // Omit the clock reads that QEMU logged while saving each snapshot inside the span. The reads of
@@ -148,7 +148,7 @@ impl QemuSpan {
             "the snapshot is not at the start of the span"
         );
         let first = if start.is_some() { bounds.from_event.min(PROLOGUE_EVENTS) } else { 0 };
-        let first_events = read_events(store, id, 0, first).await?;
+        let first_events = read_events(&blocks, id, 0, first).await?;
         Ok(QemuSpan { events, first_events, skipped, reads, start, from, ..span })
     }
 
@@ -166,7 +166,7 @@ impl QemuSpan {
             contents.state = Some(blocks.image(state).await?);
         }
         for disk in &spec.disks {
-            contents.disks.push(blocks.disk_file(&disk.image).await?);
+            contents.disks.push(blocks.disk_on_demand(&disk.image).await?);
         }
         Ok(QemuSpan::empty(manifest.clone(), contents, blocks))
     }
@@ -195,13 +195,13 @@ impl QemuSpan {
     }
 
     /// Makes the span end where the recording with this row ends. Does not fetch the span's events.
-    pub(crate) async fn find_end(&mut self, store: &StoreClient, row: &v1::RecordingRow) -> Result<()> {
+    pub(crate) async fn find_end(&mut self, row: &v1::RecordingRow) -> Result<()> {
         // If no instructions were executed after the last snapshot, that snapshot marks the end of the
         // recording.
         let last = row.snapshots.iter().max_by_key(|snapshot| (snapshot.icount, snapshot.event));
         let last =
             last.filter(|last| last.icount == row.committed_icount && last.event <= row.committed_events);
-        let ending = self.ending.insert(Ending::fetch(store, &self.manifest, row).await?);
+        let ending = self.ending.insert(Ending::fetch(&self.blocks, &self.manifest, row).await?);
         let (to, digest) = match last {
             Some(last) => {
                 (Position { icount: last.icount, event: last.event }, Some(Hash::from_slice(&last.digest)?))
@@ -285,10 +285,12 @@ impl QemuSpan {
         for (number, image) in &overrides.disks {
             let disk = self.contents.disks.get_mut(*number);
             let disk = disk.with_context(|| format!("the recording has no disk {number}"))?;
-            *disk = self.blocks.disk_file(image).await?;
+            *disk = self.blocks.disk_on_demand(image).await?;
             if let heddle_proto::EmulatorSpec::Qemu(spec) = &mut self.manifest.emulator {
                 let recorded = &mut spec.disks[*number];
-                recorded.guest_bytes = crate::replaced_file::disk_bytes(recorded, &image.name, disk)?;
+                let head = self.blocks.image_start(image).await?;
+                recorded.guest_bytes =
+                    crate::replaced_file::disk_bytes(recorded, &image.name, image.bytes, &head)?;
             }
         }
         if let Some(log) = overrides.log {
@@ -306,8 +308,8 @@ impl QemuSpan {
         let shift = b.committed_events as i64 - a.committed_events as i64;
         let to = self.to.event;
         let read_to = to.saturating_add_signed(shift).max(to).min(b.committed_events);
-        let own_events = read_events(store, self.manifest.id, 0, to).await?;
-        let other_events = read_events(store, other, 0, read_to).await?;
+        let own_events = read_events(&self.blocks, self.manifest.id, 0, to).await?;
+        let other_events = read_events(&self.blocks, other, 0, read_to).await?;
         let same = own_events.iter().zip(&other_events).take_while(|(x, y)| x == y).count() as u64;
         let at = |event: u64| if same >= event { event } else { event.saturating_add_signed(shift) };
         let from = at(self.from.event);
@@ -472,11 +474,11 @@ pub(crate) fn ensure_decoded(events: &[Event], first: u64) -> Result<()> {
     }
 }
 
-async fn read_events(store: &StoreClient, id: RecordingId, from: u64, to: u64) -> Result<Vec<Event>> {
+async fn read_events(blocks: &BlockCache, id: RecordingId, from: u64, to: u64) -> Result<Vec<Event>> {
     if from >= to {
         return Ok(vec![]);
     }
-    let chunks = store.read(id, from, to).await.context("cannot read the log")?;
+    let chunks = blocks.log(id, from, to).await?;
     let mut events = vec![];
     for chunk in &chunks {
         let first = chunk.header.first_event;

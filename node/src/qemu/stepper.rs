@@ -27,6 +27,9 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// The time to wait for QEMU's gdb server before checking on QEMU and the user.
 const GDB_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The time in which QEMU must take a block that the node has fetched, and the interval between checks for that.
+const DISK_READS_TIMEOUT: Duration = Duration::from_secs(60);
+const DISK_READS_POLL: Duration = Duration::from_millis(2);
 /// The most traps to step through at one icount. Only a trap loop has more, and its further rounds change nothing.
 const TRAPS_MAX: usize = 64;
 
@@ -62,6 +65,8 @@ pub struct Stepper {
     /// Whether a request for a part of the state has failed for a reason that may not occur again.
     pub(crate) has_failed: bool,
     saved: u32,
+    /// The number of reads through the node that QEMU is known to have finished.
+    disk_reads: u64,
     has_read_registers: bool,
     stall_timeout: StallTimeout,
     /// The last interrupt or exception of each icount that has one. It is empty without the tap, which reports log offsets.
@@ -106,6 +111,7 @@ impl Stepper {
             has_stalled: false,
             has_failed: false,
             saved: 0,
+            disk_reads: 0,
             has_read_registers: false,
         })
     }
@@ -186,6 +192,7 @@ impl Stepper {
         loop {
             if self.qmp.wait_for("STOP", POLL_INTERVAL)? {
                 self.icount = self.qmp.icount()?;
+                self.finish_disk_reads()?;
                 if self.icount >= icount {
                     return Ok(Reached::Target);
                 }
@@ -215,8 +222,28 @@ impl Stepper {
     /// Asks QEMU for the icount, after something other than this type may have moved the guest.
     pub(crate) fn refresh(&mut self) -> Result<u64> {
         self.icount = self.qmp.icount()?;
+        self.finish_disk_reads()?;
         self.qmp.events.clear();
         Ok(self.icount)
+    }
+
+    /// Waits for the reads of a stopped guest whose blocks the node is still fetching. They change the guest's RAM,
+    /// and QEMU would save a state without them. It refuses to save only once it has queued their completions.
+    fn finish_disk_reads(&mut self) -> Result<()> {
+        let mut stopwatch = self.started.process.stopwatch();
+        loop {
+            let waiting = self.started.process.ring.waiting_disk_reads()?;
+            if waiting.end == self.disk_reads {
+                return Ok(());
+            }
+            ensure!(stopwatch.elapsed()? < DISK_READS_TIMEOUT, "QEMU does not finish reading its disks");
+            std::thread::sleep(DISK_READS_POLL);
+            if waiting.is_empty() {
+                // The main loop has now handled these reads. In a qcow2 image, that may have started others.
+                self.qmp.icount()?;
+                self.disk_reads = waiting.end;
+            }
+        }
     }
 
     /// Starts QEMU's gdb server and connects to it, unless that has been done.
@@ -378,10 +405,14 @@ impl Stepper {
         // Use a new name each time, because replacing a snapshot would wait for the guest's disk requests.
         self.saved += 1;
         let name = format!("heddle-{}", self.saved);
-        if !self.qmp.try_save(&name)? {
+        if !self.try_save(&name)? {
             return Ok(None);
         }
         let vm_state = self.started.scratch.vm_state();
+        // One of QEMU's threads has started a read only now, so the state lacks that request.
+        if self.started.process.ring.waiting_disk_reads()?.end != self.disk_reads {
+            return discard(&name, &vm_state).map(|()| None);
+        }
         let overlays = &self.started.scratch.overlays;
         let mut captured = read(&name, &vm_state, overlays)?;
         captured.root.running_cpu = self.started.process.ring.running_cpu()?;
@@ -391,6 +422,7 @@ impl Stepper {
 
     /// Makes QEMU save a snapshot for its own use. Returns false if it refuses because async events are queued.
     pub(crate) fn try_save(&mut self, name: &str) -> Result<bool> {
+        self.finish_disk_reads()?;
         self.qmp.try_save(name)
     }
 

@@ -86,8 +86,10 @@ pub(super) async fn at(
         let context = &recording.context;
         let origin = RecordingOrigin::fetch(&context.store, &context.blocks, recording.manifest.id).await?;
         let _slot = control.acquire_slot().await;
-        let read = move || read_builtin(&origin.session_exactly_at(icount, &own_control)?, wanted, &shared);
-        tokio::task::spawn_blocking(read).await??
+        let read = move |origin: RecordingOrigin| {
+            read_builtin(&origin.session_exactly_at(icount, &own_control)?, wanted, &shared)
+        };
+        origin.inspect(read).await?
     };
     moment.cpus = cpus;
     if let Err(error) = resolved {

@@ -62,7 +62,9 @@ impl<'a> Range<'a> {
         let build = context.builtin_build(build.as_ref().unwrap_or(&manifest.build))?;
         let span =
             Span::fetch(&context.store, &context.blocks, manifest.id, bounds_before(row, self.from)).await?;
-        let mut verdict = replay_range(span, build, self.from, self.to, control).await?;
+        let blocks = span.blocks();
+        let mut verdict =
+            blocks.unless_disk_failed(replay_range(span, build, self.from, self.to, control).await)?;
         // A divergence is detected only at an event, so a match without events proves nothing. The first event
         // precedes every instruction.
         if verdict.is_match() && (verdict.events == 0 || verdict.to.event <= 1) {

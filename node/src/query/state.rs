@@ -171,7 +171,7 @@ async fn replay_to(
     let origin = RecordingOrigin::fetch(&context.store, &context.blocks, recording.manifest.id).await?;
     let symbols = symbols::load(recording, control).await?;
     let shared = symbols.clone();
-    let read = move || {
+    let read = move |origin: RecordingOrigin| {
         let mut session = origin.session_exactly_at(icount, &Control::default())?;
         let hart = request.hart.unwrap_or(session.machine().current_hart());
         let view = session.machine().hart_view(hart).filter(|_| !shared.table.is_empty());
@@ -179,7 +179,7 @@ async fn replay_to(
         let task = tasks::running(&mut session.machine(), hart as u32, &shared);
         anyhow::Ok((MachineState { task, ..read_state(&mut session, request)? }, hart as u32, inner))
     };
-    let (mut state, hart, inner) = tokio::task::spawn_blocking(read).await??;
+    let (mut state, hart, inner) = origin.inspect(read).await?;
     if let Some(inner) = inner {
         state.backtrace = backtrace::complete(recording, icount, hart, inner, symbols, control.clone()).await;
     }

@@ -3,6 +3,7 @@
 use super::cached::{Entry, group_of_execution};
 use crate::backend::Recording;
 use crate::control::Control;
+use crate::error::Inconclusive;
 use crate::error::QueryError;
 use crate::guest_symbols::{GuestSymbols, UsedFile};
 use crate::qemu::target::architecture;
@@ -206,8 +207,9 @@ fn is_for_another_cpu(file: &[u8], target: &str) -> bool {
 
 /// Returns the text of an error that would occur again. Passes on any other error, so that it is not cached.
 fn lasting(error: anyhow::Error, control: &Control) -> Result<String> {
-    let is_outage =
-        error.chain().any(|cause| matches!(cause.downcast_ref(), Some(StoreError::Unavailable(_))));
+    let is_outage = error.chain().any(|cause| {
+        cause.is::<Inconclusive>() || matches!(cause.downcast_ref(), Some(StoreError::Unavailable(_)))
+    });
     if is_outage || control.cancel.load(Ordering::Relaxed) { Err(error) } else { Ok(format!("{error:#}")) }
 }
 

@@ -48,7 +48,8 @@ async fn follow_once(
     let Recording { context, manifest, .. } = recording;
     let build = context.builtin_build(&manifest.build)?;
     let (spec, positions) = manifest.builtin().context("the recording was made with QEMU")?;
-    let images = context.blocks.reading(manifest.id).images(spec).await?;
+    let blocks = context.blocks.for_row(manifest.id, log.row());
+    let images = blocks.images(spec).await?;
     let spec = spec.clone();
     let positions = positions.clone();
     let replay = move || {
@@ -81,7 +82,7 @@ async fn follow_once(
         };
         Ok(Attempt { result, is_match, native_instructions: Some(emulator.machine().native_instructions()) })
     };
-    tokio::task::spawn_blocking(replay).await?
+    blocks.unless_disk_failed(tokio::task::spawn_blocking(replay).await?)
 }
 
 /// Runs the replay until it ends, and returns the start of its console output.

@@ -37,7 +37,7 @@ pub(super) async fn follow(recording: &Recording, log: LiveLog, control: Control
     context.require_check(&build, "replay")?;
     let span = QemuSpan::fetch_without_log(&context.blocks, manifest).await?;
     let attempt = |log, waits_for_snapshots| {
-        let feeder = Feeder::new(recording.clone(), span.clone(), log, waits_for_snapshots);
+        let feeder = Feeder::new(span.clone(), log, waits_for_snapshots);
         let build = build.clone();
         let control = control.clone();
         spawn_blocking(move || replay(feeder, &build, &control))
@@ -87,7 +87,6 @@ fn replay(mut feeder: Feeder, build: &QemuBuild, control: &Control) -> Result<(R
 
 /// Passes a growing log to one QEMU.
 struct Feeder {
-    recording: Recording,
     /// The guest's files. The span's end is set once the recording has ended.
     span: QemuSpan,
     log: LiveLog,
@@ -105,9 +104,8 @@ struct Feeder {
 }
 
 impl Feeder {
-    fn new(recording: Recording, span: QemuSpan, log: LiveLog, waits_for_snapshots: bool) -> Feeder {
+    fn new(span: QemuSpan, log: LiveLog, waits_for_snapshots: bool) -> Feeder {
         Feeder {
-            recording,
             span,
             log,
             waits_for_snapshots,
@@ -171,7 +169,7 @@ impl Feeder {
         }
         let snapshots: Vec<Position> = self.snapshots().collect();
         let (part, end) = if self.log.is_exhausted() {
-            self.log.block_on(self.span.find_end(&self.recording.context.store, self.log.row()))??;
+            self.log.block_on(self.span.find_end(self.log.row()))??;
             self.is_finished = true;
             self.span.include_ending();
             // Only the feed has the events of a growing log.

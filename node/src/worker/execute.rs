@@ -32,7 +32,11 @@ impl Worker {
         let result = match (task.kind.parse()?, TaskBuild::of(task)) {
             (TaskKind::Replay, TaskBuild::Follower) => self.follow(id, control).await,
             (TaskKind::Replay, _) => {
-                let (recording, _memory) = self.admit(id).await?;
+                let (mut recording, _memory) = self.admit(id).await?;
+                // An audit must notice data that the cluster has lost.
+                if archive::is_audit(&task.job) {
+                    recording.context.blocks = recording.context.blocks.without_cached_data();
+                }
                 // A match on the committed part of the log would mark the whole recording as verified.
                 ensure!(recording.row.state != RecordingState::Recording, "the recording has not ended yet");
                 if recording.manifest.qemu().is_some() && verification::recording_of(&task.job).is_some() {

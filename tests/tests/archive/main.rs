@@ -7,6 +7,7 @@ mod detached;
 mod lifecycle;
 mod maintenance;
 mod model;
+mod node_reads;
 mod operations;
 mod policies;
 mod survivor;

@@ -12,8 +12,10 @@ use crate::output;
 use crate::work::batch::{self, WaitOptions, with_events};
 use anyhow::Result;
 use heddle_archive::retention::audit_sample;
+use heddle_coordinator_client::new_job_id;
 use heddle_coordinator_client::{Entry, JobSpec};
 use heddle_link::clock::unix_ms;
+use heddle_node::archive::AUDIT_JOBS;
 use heddle_proto::RecordingId;
 use heddle_proto::archive::{AUDITED_NOTES, ArchiveStep, AuditAttempt};
 use heddle_proto::view::RecordingView;
@@ -61,7 +63,8 @@ async fn audit_once(cluster: &Cluster, command: &Audit, format: Format) -> Resul
     if verified == INTERRUPTED {
         return Ok(verified);
     }
-    let plan = user_work(JobSpec::Replay { spans: 0 }, &command.scheduling).batch_plan(description);
+    let mut plan = user_work(JobSpec::Replay { spans: 0 }, &command.scheduling).batch_plan(description);
+    plan.id = new_job_id(AUDIT_JOBS);
     let entries = sample.iter().map(|recording| Entry::new(recording, None)).collect();
     let replayed = batch::run(
         cluster,

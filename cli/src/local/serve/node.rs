@@ -1,12 +1,15 @@
 //! `heddle serve node`: runs a node, which executes the tasks that the coordinator assigns to it.
 
 use super::{advertised_url, bind, check_urls, find_qemu_builds, warn_if_malformed};
+use crate::args::BlockCacheArgs;
 use crate::exit::{USAGE, coded};
 use crate::process::signals::shutdown_signal;
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use heddle_link::serve::serve_when_ready;
+use heddle_node::blocks::DiskCache;
 use heddle_node::qemu::install::offer::QemuOffer;
 use heddle_node::worker::{NodeConfig, Worker};
+use heddle_node::xdg::{BaseDir, heddle_dir};
 use heddle_proto::selector::Selector;
 use heddle_proto::v1::node_server;
 use std::net::SocketAddr;
@@ -25,6 +28,7 @@ pub(super) struct Options {
     pub qemu: Vec<PathBuf>,
     pub emulators: Option<Selector>,
     pub memory: Option<u32>,
+    pub block_cache: BlockCacheArgs,
     pub with_parent: bool,
 }
 
@@ -41,6 +45,7 @@ pub(super) async fn run(options: Options) -> Result<()> {
         qemu,
         emulators,
         memory,
+        block_cache,
         with_parent,
     } = options;
     check_urls(replicas.iter().chain([&coordinator]))?;
@@ -63,6 +68,7 @@ pub(super) async fn run(options: Options) -> Result<()> {
         emulators,
         allows_all_plugins: false,
         memory_mib: memory,
+        block_cache: open_block_cache(block_cache)?,
     })?;
     tokio::select! {
         served = serve_when_ready(
@@ -81,4 +87,23 @@ pub(super) async fn run(options: Options) -> Result<()> {
             }
         } => Ok(()),
     }
+}
+
+/// Opens the block cache. Only a directory that the user has named is required: a node may have no writable home.
+fn open_block_cache(
+    BlockCacheArgs { block_cache, block_cache_size }: BlockCacheArgs,
+) -> Result<Option<DiskCache>> {
+    if block_cache_size == 0 {
+        return Ok(None);
+    }
+    let open = |dir: PathBuf| {
+        let context = format!("cannot use {} for the block cache", dir.display());
+        DiskCache::open(dir, block_cache_size).context(context)
+    };
+    if let Some(dir) = block_cache {
+        return open(dir).map(Some).map_err(|error| coded(USAGE, format!("--block-cache: {error:#}")));
+    }
+    let dir = heddle_dir(BaseDir::Cache).context("this user has no home directory for the block cache");
+    let cache = dir.and_then(|dir| open(dir.join("blocks")));
+    Ok(cache.inspect_err(|error| tracing::warn!("{error:#}; name a directory with --block-cache")).ok())
 }

@@ -101,7 +101,8 @@ impl Inputs {
             inputs.add_replacements(x, y);
         }
         for (slot, (x, y)) in slots.iter().skip(x.files.len()).zip(x.disks.iter().zip(&y.disks)) {
-            let change = replaced_file::compare_disks(x, y, |x, y| inputs.add_replacements(x, y))?;
+            let change = replaced_file::compare_disks(x, y, |x, y| inputs.add_replacements(x, y));
+            let change = a.span.blocks().unless_disk_failed(change)?;
             inputs.lines.extend((change.bytes > 0).then(|| change.describe(&slot.image.name)));
         }
         if !inputs.lines.is_empty() {

@@ -122,7 +122,7 @@ pub(super) fn record(build: &QemuBuild, guest: SelfTest) -> Result<TestRecording
     // A shared folder needs its live form, but that of a disk would need a commit layer.
     let arguments = if plan.disks.is_empty() { plan.live_arguments() } else { plan.arguments };
     let live = QemuSpec { arguments, ..spec.clone() };
-    let scratch = Scratch::for_replay(&spec, &contents, None)?;
+    let scratch = Scratch::for_replay(&spec, &contents, None, false)?;
     let (stdin, mut console) = std::io::pipe()?;
     let (mut process, mut qmp) =
         start(Launch { stdin: stdin.into(), ..build.launch_for_recording(&live, &scratch)? })?;

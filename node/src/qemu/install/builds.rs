@@ -136,6 +136,7 @@ impl QemuBuild {
             is_monitor_on_stdin: false,
             running_cpu: 0,
             drops_packets_at: None,
+            disks: None,
         })
     }
 

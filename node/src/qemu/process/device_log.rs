@@ -9,6 +9,7 @@
 
 use crate::error::Unsupported;
 use crate::qemu::process::Launch;
+use crate::qemu::process::disk_server::DiskServer;
 use crate::qemu::process::ring::{
     ENTROPY, MEMORY_TAGS, MONITOR_STDIN, NVME, Ring, SHARED_FOLDERS, VIRTIO_STDIN,
 };
@@ -67,6 +68,7 @@ pub(super) fn configure(launch: &Launch, ring: &Ring) -> Result<()> {
     ring.set_has_condition_code(launch.icount.starts_with(CONDITION_CODE_MARK))?;
     ring.set_cpus(cpus, launch.running_cpu)?;
     ring.drop_packets_at(launch.drops_packets_at)?;
+    ring.set_served_disks(launch.disks.map_or(0, DiskServer::count))?;
     let bit = |is_set: bool, bit: u64| if is_set { bit } else { 0 };
     ring.set_devices(
         bit(has_shared_folders(arguments), SHARED_FOLDERS)

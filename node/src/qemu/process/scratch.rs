@@ -5,10 +5,14 @@
 //! recording  overlay > commit layer > user's image
 //! ```
 //!
+//! If a replaying QEMU has the tap, the stored image is only a placeholder, and a [`DiskServer`] supplies its data.
+//!
 //! The *commit layer* receives the writes that the monitor command `commit` moves out of the overlay, so that QEMU never
 //! writes to the user's image.
 
 use crate::disk_image::DiskImage;
+use crate::error::Inconclusive;
+use crate::qemu::process::disk_server::DiskServer;
 use crate::qemu::process::option_value;
 use crate::qemu::snapshot::qcow2::{NewSnapshot, Qcow2};
 use crate::qemu::snapshot::{Restore, VM_STATE, restore, write_overlay, write_vm_state};
@@ -19,6 +23,7 @@ use heddle_link::temporary::Temporary;
 use heddle_proto::qemu::QemuSpec;
 use heddle_qemu::recorded;
 use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::{Component, Path, PathBuf};
 
 /// The subdirectory that QEMU searches first for firmware.
@@ -40,6 +45,8 @@ pub struct Scratch {
     bases: Vec<PathBuf>,
     /// The disk images that a replay's `bases` link to. Other replays share them.
     shared: Vec<DiskImage>,
+    /// The server of the disk images, if `bases` are placeholders.
+    pub disk_server: Option<DiskServer>,
     /// Whether the directory contains the recording's firmware.
     has_firmware: bool,
     /// Whether the directory is for a recording.
@@ -89,6 +96,7 @@ impl Scratch {
             files: (0..spec.files.len()).map(|number| path("file", number)).collect(),
             bases: disks.clone().map(|number| path("base", number)).collect(),
             shared: vec![],
+            disk_server: None,
             has_firmware: false,
             is_recording: false,
             overlays: disks.map(|number| path("disk", number)).collect(),
@@ -113,8 +121,13 @@ impl Scratch {
     }
 
     /// Creates the directory for a replay from stored contents. If `start` is given, restores that snapshot as
-    /// well.
-    pub fn for_replay(spec: &QemuSpec, contents: &Contents, start: Option<Restore>) -> Result<Scratch> {
+    /// well. With `serves_disks`, QEMU must have the tap.
+    pub fn for_replay(
+        spec: &QemuSpec,
+        contents: &Contents,
+        start: Option<Restore>,
+        serves_disks: bool,
+    ) -> Result<Scratch> {
         let mut scratch = Scratch::new(spec)?;
         let write = |path: &Path, bytes: &[u8]| {
             std::fs::write(path, bytes).with_context(|| format!("cannot write {}", path.display()))
@@ -122,10 +135,12 @@ impl Scratch {
         for (path, bytes) in scratch.files.iter().zip(&contents.files) {
             write(path, bytes)?;
         }
-        for (path, image) in scratch.bases.iter().zip(&contents.disks) {
-            image.link_at(path)?;
+        if serves_disks && !contents.disks.is_empty() {
+            scratch.serve_disks(spec, &contents.disks)?;
+        } else {
+            scratch.shared = contents.disks.iter().map(DiskImage::fetched).collect::<Result<_>>()?;
+            scratch.bases.iter().zip(&scratch.shared).try_for_each(|(path, image)| image.link_at(path))?;
         }
-        scratch.shared.clone_from(&contents.disks);
         if !contents.firmware.is_empty() {
             scratch.put_firmware(&contents.firmware)?;
         }
@@ -139,6 +154,22 @@ impl Scratch {
             }
         }
         Ok(scratch)
+    }
+
+    /// Writes a placeholder for each image. That of a qcow2 image has the header, for [`check_base`].
+    fn serve_disks(&mut self, spec: &QemuSpec, images: &[DiskImage]) -> Result<()> {
+        for ((path, image), disk) in self.bases.iter().zip(images).zip(&spec.disks) {
+            let head = if disk.format == "raw" { Ok(vec![]) } else { image.head() };
+            let head = head.map_err(|error| Inconclusive(error.to_string()))?;
+            let write = || {
+                let file = File::create_new(path)?;
+                file.set_len(image.bytes())?;
+                file.write_all_at(&head, 0)
+            };
+            write().with_context(|| format!("cannot write {}", path.display()))?;
+        }
+        self.disk_server = Some(DiskServer::start(self.path(), images.to_vec())?);
+        Ok(())
     }
 
     /// Returns the disk images outside this directory that a replay reads. QEMU must not be allowed to write them.

@@ -2,8 +2,9 @@
 //!
 //! *Own time* is the time that QEMU could have used to make progress: the CPU time that it used, plus the time
 //! in which all of its threads chose to sleep. On an idle host, it passes as fast as the wall clock. It stands
-//! still while QEMU waits for a core or for the disk, and while QEMU or Heddle is stopped by a signal.
+//! still while QEMU waits for a core, for the disk or for a block from the store, and while QEMU or Heddle is stopped by a signal.
 
+use super::disk_server::DiskStatus;
 use crate::error::Inconclusive;
 use anyhow::{Result, ensure};
 use rustix::io::Errno;
@@ -28,6 +29,7 @@ const BLOCKED_MAX: Duration = Duration::from_secs(600);
 pub struct Stopwatch {
     group: Pid,
     cancel: Arc<AtomicBool>,
+    disks: Arc<DiskStatus>,
     /// The `/proc` directories of the group's processes, and when they were listed.
     members: Option<(Vec<PathBuf>, Instant)>,
     sampled_at: Instant,
@@ -37,7 +39,19 @@ pub struct Stopwatch {
 impl Stopwatch {
     /// Starts a measurement of process group `group`, which fails once `cancel` is set.
     pub(crate) fn start(group: Pid, cancel: Arc<AtomicBool>) -> Stopwatch {
-        Stopwatch { group, cancel, members: None, sampled_at: Instant::now(), tally: Tally::default() }
+        Stopwatch {
+            group,
+            cancel,
+            disks: Arc::default(),
+            members: None,
+            sampled_at: Instant::now(),
+            tally: Tally::default(),
+        }
+    }
+
+    /// Makes the measurement stand still while QEMU waits for a block of its disks, and fail if that never comes.
+    pub(super) fn with_disks(self, disks: Arc<DiskStatus>) -> Stopwatch {
+        Stopwatch { disks, ..self }
     }
 
     /// Starts again from zero.
@@ -51,12 +65,17 @@ impl Stopwatch {
     /// Fails with [`Inconclusive`] if the host has kept QEMU from running for ten minutes since the start.
     pub fn elapsed(&mut self) -> Result<Duration> {
         ensure!(!self.cancel.load(Ordering::Relaxed), "the task was cancelled");
+        self.disks.check()?;
         let gap = self.sampled_at.elapsed();
         if gap >= SAMPLE_INTERVAL {
             self.sampled_at += gap;
             self.members.take_if(|(_, listed_at)| listed_at.elapsed() > LIST_INTERVAL);
             let (members, _) = self.members.get_or_insert_with(|| (members(self.group), Instant::now()));
-            self.tally.add(gap, sample(members));
+            let mut sample = sample(members);
+            if self.disks.is_reading() {
+                sample.activity = Activity::Blocked;
+            }
+            self.tally.add(gap, sample);
         }
         Ok(self.tally.own_time()?)
     }

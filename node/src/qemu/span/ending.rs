@@ -1,6 +1,7 @@
 //! Reads from the last events of a log how its guest ended, and extends a span through that ending.
 
 use super::{QemuSpan, read_events};
+use crate::blocks::BlockCache;
 use crate::qemu::snapshot::read_root;
 use crate::qemu::target::has_quirk;
 use crate::qemu::target::is_cortex_m;
@@ -11,7 +12,6 @@ use heddle_proto::{Body, Event, Manifest, Position, QemuEvent, Role, v1};
 use heddle_qemu::capabilities::Quirk;
 use heddle_qemu::feed::{Feed, is_closing, is_output};
 use heddle_qemu::semihosting::{self, HostCall};
-use heddle_store::StoreClient;
 use std::collections::BTreeMap;
 
 /// The number of events at the end of a log that show how it ended.
@@ -60,13 +60,13 @@ pub(crate) struct Produced {
 impl Ending {
     /// Reads the ending of a recording.
     pub(crate) async fn fetch(
-        store: &StoreClient,
+        blocks: &BlockCache,
         manifest: &Manifest,
         row: &v1::RecordingRow,
     ) -> Result<Ending> {
         let whole = Position { icount: row.committed_icount, event: row.committed_events };
         let tail =
-            read_events(store, manifest.id, whole.event.saturating_sub(TAIL_EVENTS), whole.event).await?;
+            read_events(blocks, manifest.id, whole.event.saturating_sub(TAIL_EVENTS), whole.event).await?;
         Ok(Ending::new(manifest.qemu().context("the recording was not made with QEMU")?, tail, whole))
     }
 

@@ -97,7 +97,7 @@ impl QemuSpan {
         let mut source = self.blocks.clone();
         let reset = self.power_on.as_ref().map(|power_on| &power_on.states);
         let start = self.start.as_ref().map(|root| Restore { root, source: &mut source, adaptation, reset });
-        let mut scratch = Scratch::for_replay(spec, &self.contents, start)?;
+        let mut scratch = Scratch::for_replay(spec, &self.contents, start, build.is_tapped)?;
         if build.is_uploaded {
             scratch.copy_shared_images()?;
         }
@@ -157,6 +157,7 @@ impl QemuSpan {
             is_monitor_on_stdin: false,
             running_cpu: self.first_cpu(),
             drops_packets_at: self.drops_packets_at(),
+            disks: scratch.disk_server.as_ref(),
         })?;
         if self.start.as_ref().is_some_and(Root::has_waiting_packets) && !process.ring.keeps_packets()? {
             return Err(BrokenSnapshot("this QEMU cannot restore the waiting network packets".into()).into());

@@ -94,7 +94,9 @@ impl Disk {
                 None => {
                     to.fill(0);
                     let available = self.base.bytes.saturating_sub(from as u64).min(len as u64) as usize;
+                    // Each failed read of a stored image takes as long as its retries.
                     if available > 0
+                        && self.error.is_none()
                         && let Err(error) = self.base.contents.read_at(from as u64, &mut to[..available])
                     {
                         self.error.get_or_insert(Arc::new(error));

@@ -129,7 +129,24 @@ pub struct Header {
     pub has_condition_code: AtomicU64,
     /// Tap: whether it has ended QEMU for accessing the log through a function that the tap does not replace.
     pub is_bypassed: AtomicU64,
+    /// Node: the number of disk images that QEMU must read through the node (see `tap/disks.rs`).
+    pub served_disks: AtomicU64,
+    /// Tap: the number of those reads that have started.
+    pub disk_reads_started: AtomicU64,
+    /// Tap: the number of those reads that have ended.
+    pub disk_reads_ended: AtomicU64,
 }
+
+/// The named pipes in QEMU's working directory that carry each [`DiskRequest`], and its reply.
+pub const DISK_REQUESTS: &core::ffi::CStr = c"disk-requests";
+/// See [`DISK_REQUESTS`].
+pub const DISK_REPLIES: &core::ffi::CStr = c"disk-replies";
+/// The size of the blocks of a disk image.
+pub const DISK_BLOCK_BYTES: u64 = 64 << 10;
+
+/// The number of a disk, an offset in its image, and a number of bytes. The reply is those bytes. With zero bytes, the
+/// reply is one byte, which is 0 if the block at the offset has only zeros.
+pub type DiskRequest = [u64; 3];
 
 /// The moment at which the tap freezes QEMU's monotonic clock, relative to the next read of that clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
