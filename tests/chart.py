@@ -66,6 +66,23 @@ class Chart(unittest.TestCase):
         self.assertIn("eks.amazonaws.com/role-arn", self.full["ServiceAccount/object-store"]["metadata"]["annotations"])
         self.assertNotIn("eks.amazonaws.com/role-arn", self.full["ServiceAccount/"]["metadata"]["annotations"])
 
+    def test_nodes_get_a_block_cache(self):
+        shared = {"hostPath": {"path": "/var/cache/heddle"}}
+        for cache, size, source in [
+            ({}, "10G", {"emptyDir": {}}),
+            (None, "10G", {"emptyDir": {}}),
+            ({"size": 0}, "0", {"emptyDir": {}}),
+            ({"size": 5_000_000_000}, "5000000000", {"emptyDir": {}}),
+            ({"size": "1Ti", "volume": shared}, "1T", shared),
+        ]:
+            node = plain({"node": {"cache": cache}})["Deployment/node"]
+            self.assertIn({"name": "block-cache", **source}, pod(node)["volumes"])
+            self.assertIn({"name": "block-cache", "mountPath": "/var/cache/heddle"}, container(node)["volumeMounts"])
+            self.assertIn({"name": "HEDDLE_BLOCK_CACHE", "value": "/var/cache/heddle/blocks"}, container(node)["env"])
+            self.assertIn({"name": "HEDDLE_BLOCK_CACHE_SIZE", "value": size}, container(node)["env"])
+        limited = plain({"node": {"resources": {"limits": {"ephemeral-storage": "5Gi"}}}})["Deployment/node"]
+        self.assertIn({"name": "HEDDLE_BLOCK_CACHE_SIZE", "value": "0"}, container(limited)["env"])
+
     def test_hook_sets_the_archive_and_applies_the_policies(self):
         arguments = pod(self.full["Job/configure"])["initContainers"][0]["args"]
         self.assertEqual(arguments[1:], ["archive", "set", "s3://recordings/a", "--quota=2T", "--rate-limit=0"])

@@ -168,6 +168,11 @@ node:
     # Overrides for these nodes. To stay at `restricted`, name seccomp and AppArmor profiles of the type Localhost
     # that allow unshare, clone with new namespaces, mount, umount2 and pivot_root.
     securityContext: {}
+  # Each node caches the data that it fetches. An emptyDir outlasts a restart of the container, but not of the pod.
+  # For that, name a hostPath that the pods' user may write. The pods on one host can share it.
+  cache:
+    size: ""                # 0 turns it off; defaults to 10Gi, or to 0 if the emptyDir has an ephemeral-storage limit
+    volume: {}              # a Kubernetes volume source; defaults to an emptyDir
   # Nodes also compact the archive, which needs about 1.5 GB in addition to the replays.
   resources:
     requests: {cpu: "2", memory: 2Gi}

@@ -4,6 +4,7 @@ The parts of a pod. Each template takes a dictionary with these keys:
   component    the value of the label app.kubernetes.io/component
   values       the component's values
   objectStore  true if the component opens the archive or a backup
+  cache        the size and the volume of the block cache, if the component has one
 */}}
 
 {{/* "true" if the pods that open the object store have their own service account. Takes the root context. */}}
@@ -44,6 +45,9 @@ affinity: {{ toYaml . | nindent 2 }}
 {{- end }}
 volumes:
   - {name: tmp, emptyDir: {}}
+  {{- with .cache }}
+  - {{ merge (dict "name" "block-cache") (.volume | default (dict "emptyDir" dict)) | toJson }}
+  {{- end }}
   {{- if ne $all.tls.mode "none" }}
   - name: tls
     projected:
@@ -90,6 +94,10 @@ volumes:
 {{- if $all.tls.requireRoles }}{{ $_ := set $plain "HEDDLE_REQUIRE_ROLES" "true" }}{{ end -}}
 {{- if include "heddle.hasOpenMetrics" .root }}{{ $_ := set $plain "HEDDLE_OPEN_METRICS" "true" }}{{ end -}}
 {{- end -}}
+{{- with .cache -}}
+{{- $_ := set $plain "HEDDLE_BLOCK_CACHE" "/var/cache/heddle/blocks" -}}
+{{- $_ := set $plain "HEDDLE_BLOCK_CACHE_SIZE" .size -}}
+{{- end -}}
 {{- if $all.audit }}{{ $_ := set $plain "HEDDLE_AUDIT" "-" }}{{ end -}}
 {{- if $all.otlp.endpoint -}}
 {{- $_ := set $plain "OTEL_EXPORTER_OTLP_ENDPOINT" $all.otlp.endpoint -}}
@@ -118,6 +126,9 @@ resources: {{ toYaml . | nindent 2 }}
 {{- end }}
 volumeMounts:
   - {name: tmp, mountPath: /tmp}
+  {{- if .cache }}
+  - {name: block-cache, mountPath: /var/cache/heddle}
+  {{- end }}
   {{- if ne $all.tls.mode "none" }}
   - {name: tls, mountPath: /etc/heddle/tls, readOnly: true}
   {{- end }}

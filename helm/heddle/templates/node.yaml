@@ -1,5 +1,12 @@
 {{- $name := include "heddle.name" . }}
 {{- $pod := dict "root" . "component" "node" "values" .Values.node "objectStore" true "topology" "kubernetes.io/hostname" }}
+{{- $volume := (.Values.node.cache).volume }}
+{{- /* The kubelet evicts a pod whose emptyDirs exceed its limit. */}}
+{{- $isLimited := and (not $volume) (hasKey (((.Values.node.resources).limits) | default dict) "ephemeral-storage") }}
+{{- $size := (.Values.node.cache).size }}
+{{- $size = kindIs "string" $size | ternary $size (kindIs "invalid" $size | ternary "" (toJson $size)) }}
+{{- $size = $size | default (ternary "0" "10G" $isLimited) | replace " " "" | trimSuffix "i" }}
+{{- $_ := set $pod "cache" (dict "size" $size "volume" $volume) }}
 {{- $emulators := (.Values.node.emulators).selector }}
 {{- if $emulators }}
 {{- /* The runtime's default profiles forbid the namespaces and mounts of the emulators' sandbox. */}}
