@@ -11,19 +11,27 @@ use heddle_archive::{Archive, Bucket, Settings};
 use heddle_cli::args::{BenchArchive, Format};
 use heddle_cli::cluster::Cluster;
 use heddle_cli::exit::OK;
+use heddle_cli::local::LocalCluster;
+use heddle_link::backoff::Backoff;
+use heddle_link::channel::connect;
 use heddle_node::blocks::BlockCache;
 use heddle_node::container::blocks_of;
-use heddle_proto::{Hash, Manifest, SnapshotPlace};
+use heddle_proto::v1::node_client::NodeClient;
+use heddle_proto::{Hash, Manifest, SnapshotPlace, v1};
 use serde_json::Value;
 use std::collections::HashSet;
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The number of times to repeat each replay. The median is reported.
 const REPLAYS: usize = 3;
+/// The number of boots in the batch whose traffic is measured.
+const BATCH_BOOTS: u32 = 8;
+/// The interval between checks for whether the node has started.
+const POLL: Duration = Duration::from_millis(50);
 /// The number of blocks to read in one request.
 const BLOCKS: usize = 4096;
 /// The size of each file that rclone uploads.
@@ -55,6 +63,9 @@ pub async fn archive(command: BenchArchive, format: Format) -> Result<u8> {
     let replay = || -> Result<f64> { Ok(run_heddle(&home, &["replay", "boot-0"])?.1) };
     let hot_first = replay()?;
     let hot = median((0..REPLAYS).map(|_| replay()).collect::<Result<_>>()?);
+    let batch = bytes_from_replicas(&mut cluster, false).await?;
+    let again = bytes_from_replicas(&mut cluster, true).await?;
+    rows.row("fetched for a batch after a node's restart", again, "the first time", batch, "MB", "<= 0.1");
 
     run_heddle(&home, &["archive", "set", &url])?;
     let (_, pushed) = run_heddle(&home, &["archive", "push", "-l", "suite=bench"])?;
@@ -62,11 +73,16 @@ pub async fn archive(command: BenchArchive, format: Format) -> Result<u8> {
     run_heddle(&home, &["archive", "sweep", "--older-than", "0s"])?;
     let sent = bytes_in(&url).await?;
     let (_, compacted) = run_heddle(&home, &["archive", "compact"])?;
-    // Restart the node to empty its block cache. Then run `archive verify`, which cannot finish until the
-    // node is ready, so that the timed replay does not include the node's startup.
-    cluster.kill("node-1").await?;
-    cluster.start_component("node-1")?;
-    run_heddle(&home, &["archive", "verify", "boot-0"])?;
+    let evicted = bytes_from_replicas(&mut cluster, false).await?;
+    rows.row(
+        "through the replicas for an evicted batch",
+        evicted,
+        "before the eviction",
+        batch,
+        "MB",
+        "<= 0.05",
+    );
+    restart_node(&mut cluster, false).await?;
     let cold = replay()?;
     let warm = median((0..REPLAYS).map(|_| replay()).collect::<Result<_>>()?);
     let first: Value =
@@ -108,6 +124,43 @@ pub async fn archive(command: BenchArchive, format: Format) -> Result<u8> {
     Ok(OK)
 }
 
+/// Kills the node, and waits until it is ready again.
+async fn restart_node(cluster: &mut LocalCluster, keeps_cache: bool) -> Result<()> {
+    let nodes: Value =
+        serde_json::from_slice(&run_heddle(cluster.dir(), &["get", "nodes", "-o", "json"])?.0)?;
+    let address = nodes[0]["address"].as_str().context("the cluster has no node")?;
+    cluster.kill("node-1").await?;
+    if !keeps_cache {
+        std::fs::remove_dir_all(cluster.dir().join("cache")).context("cannot empty the block cache")?;
+    }
+    cluster.start_component("node-1")?;
+    let mut backoff = Backoff::new(POLL, POLL).with_timeout(Duration::from_secs(60));
+    while NodeClient::new(connect(address)?).status(v1::NodeStatusRequest {}).await.is_err() {
+        ensure!(backoff.wait().await, "the node does not start");
+    }
+    Ok(())
+}
+
+/// Restarts the node and replays a batch. Returns the megabytes that the node's sockets have received from replicas.
+async fn bytes_from_replicas(cluster: &mut LocalCluster, keeps_cache: bool) -> Result<f64> {
+    restart_node(cluster, keeps_cache).await?;
+    run_heddle(cluster.dir(), &["replay", "-l", "batch=0"])?;
+    let sockets =
+        Command::new("ss").arg("-tinpOH").output().context("cannot run ss, which is part of iproute2")?;
+    let sockets = String::from_utf8_lossy(&sockets.stdout);
+    let owner = format!("pid={},", cluster.pid("node-1").context("the node has exited")?);
+    let replicas = cluster.file().replicas;
+    let is_to_replica = |line: &&str| {
+        let peer = line.split_whitespace().nth(4).unwrap_or("none");
+        line.contains(&owner) && replicas.iter().any(|url| url.ends_with(peer))
+    };
+    let fields = sockets.lines().filter(is_to_replica).flat_map(str::split_whitespace);
+    let bytes: u64 =
+        fields.filter_map(|field| field.strip_prefix("bytes_received:")?.parse::<u64>().ok()).sum();
+    ensure!(bytes > 0, "ss shows no connection from the node to a replica");
+    Ok(bytes as f64 / 1e6)
+}
+
 /// Returns the size of the archive in bytes, including its metadata.
 async fn bytes_in(url: &str) -> Result<f64> {
     Ok(Archive { bucket: Bucket::open(url)?, settings: Settings::default() }.bytes().await? as f64)
@@ -121,7 +174,8 @@ fn boot(home: &Path, command: &BenchArchive, number: u32) -> Result<()> {
     // Vary the work of the boots, as a nightly test suite would.
     let append = format!("console=ttyS0 noline rounds={}", 2 + number % 7);
     let name = format!("boot-{number}");
-    let record = ["record", "qemu", "--name", &name, "--label", "suite=bench", "--"];
+    let batch = format!("batch={}", number / BATCH_BOOTS);
+    let record = ["record", "qemu", "--name", &name, "--label", "suite=bench", "--label", &batch, "--"];
     let guest = ["qemu-system-x86_64", "-M", "pc", "-m", "256", "-nographic", "-no-reboot", "-nic", "none"];
     let files = ["-kernel", &kernel, "-initrd", &initrd, "-append", &append];
     run_heddle(home, &[&record[..], &guest, &files].concat()).map(drop)
