@@ -159,7 +159,7 @@ impl BlockCache {
         self.disk_error.get_or_init(|| format!("{error:#}"));
     }
 
-    /// Returns the result of a replay, unless it lacked a block of a disk. Then even a finding says nothing.
+    /// Returns the result of a replay, or [`Inconclusive`] if the replay could not fetch a block of a disk.
     pub(crate) fn unless_disk_failed<T>(&self, result: Result<T>) -> Result<T> {
         self.disk_error.get().map_or(result, |error| Err(Inconclusive(error.clone()).into()))
     }

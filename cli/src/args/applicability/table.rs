@@ -478,7 +478,7 @@ pub(super) const TABLE: &[Entry] = &[
     Entry {
         commands: "serve node",
         effective: "--name --advertise --replica --coordinator --slots --allow-fault-injection --qemu \
-            --allow-emulators --memory",
+            --allow-emulators --memory --block-cache --block-cache-size",
         rules: &[],
     },
     Entry { commands: "replica add, replica remove, replica drain", effective: "--timeout", rules: &[] },

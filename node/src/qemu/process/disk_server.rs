@@ -1,6 +1,6 @@
 //! Answers the reads of a replaying QEMU's disk images, which the tap passes on (see `tap/disks.rs`).
 
-use super::ring::{DISK_BLOCK_BYTES, DISK_REPLIES, DISK_REQUESTS, DiskRequest};
+use super::ring::disks::{DISK_BLOCK_BYTES, DISK_REPLIES, DISK_REQUESTS, DiskRequest};
 use crate::disk_image::DiskImage;
 use crate::error::Inconclusive;
 use anyhow::{Context, Result, ensure};
@@ -22,7 +22,7 @@ pub struct DiskServer {
     _pipes: [File; 2],
 }
 
-/// What a [`DiskServer`] is doing.
+/// The state of a [`DiskServer`].
 #[derive(Debug, Default)]
 pub(super) struct DiskStatus {
     is_reading: AtomicBool,

@@ -7,10 +7,7 @@
 
 mod layout;
 
-pub(super) use layout::{
-    DISK_BLOCK_BYTES, DISK_REPLIES, DISK_REQUESTS, DiskRequest, ENTROPY, MEMORY_TAGS, MONITOR_STDIN, NVME,
-    SHARED_FOLDERS, VIRTIO_STDIN,
-};
+pub(super) use layout::{ENTROPY, MEMORY_TAGS, MONITOR_STDIN, NVME, SHARED_FOLDERS, VIRTIO_STDIN};
 pub use layout::{Freeze, Semihosting, Stage, TapMode};
 
 use crate::error::Unsupported;
@@ -51,7 +48,7 @@ macro_rules! at {
     };
 }
 
-mod disks;
+pub(super) mod disks;
 
 /// The monitor commands that were used while recording. `tap/monitor.rs` assigns the bits.
 #[derive(Clone, Copy, Debug)]

@@ -1,5 +1,7 @@
 //! The fields of the ring file for the disks that QEMU reads through the node.
 
+pub use super::layout::{DISK_BLOCK_BYTES, DISK_REPLIES, DISK_REQUESTS, DiskRequest};
+
 use super::{Header, Ring};
 use anyhow::Result;
 use std::mem::offset_of;
