@@ -2,13 +2,14 @@
 //! number, and this module finds them in the bucket.
 
 use anyhow::{Context, Result};
-use heddle_archive::format::object_number;
+use bytes::Bytes;
+use heddle_archive::format::{PackPart, object_name, object_number};
 use heddle_archive::history::{History, read_entry_or_newer};
 use heddle_archive::names::Name;
-use heddle_archive::objects::{Objects, is_corruption};
+use heddle_archive::objects::{Objects, PartialReader, is_corruption, is_inaccessible};
 use heddle_archive::owner::Ownership;
 use heddle_archive::probe::read_first_byte;
-use heddle_proto::{RecordingId, v1};
+use heddle_proto::{Hash, RecordingId, v1};
 use heddle_storage::journal::Location;
 use heddle_storage::{Archive, Layout, Probing, ReadError, Reading};
 use parking_lot::{Mutex, MutexGuard};
@@ -22,6 +23,7 @@ struct ArchiveReader(Mutex<Option<(Vec<u8>, Arc<OpenArchive>)>>);
 struct OpenArchive {
     archive: heddle_archive::Archive,
     objects: Objects,
+    directories: PartialReader,
 }
 
 /// Creates the archive reader for a replica in this process.
@@ -43,7 +45,11 @@ impl ArchiveReader {
         let mut archive = heddle_archive::Archive::open(settings)?;
         // Disable the rate limit, because these reads serve replays that a user is waiting for.
         archive.bucket = archive.bucket.with_rate_limit(None);
-        let opened = Arc::new(OpenArchive { objects: Objects::new(archive.bucket.clone()), archive });
+        let opened = Arc::new(OpenArchive {
+            objects: Objects::new(archive.bucket.clone()),
+            directories: PartialReader::new(archive.bucket.clone()),
+            archive,
+        });
         *cache = Some((settings.to_vec(), opened.clone()));
         Ok(opened)
     }
@@ -118,6 +124,18 @@ impl Archive for ArchiveReader {
                     ReadError::Unavailable(message)
                 }
             })
+        })
+    }
+
+    fn directory<'a>(&'a self, settings: &'a [u8], name: Hash, at: Location) -> Reading<'a, Option<Bytes>> {
+        Box::pin(async move {
+            let unavailable = |error: anyhow::Error| ReadError::Unavailable(format!("{error:#}"));
+            let Some(object) = at.object().map(object_name) else { return Ok(None) };
+            let part = PackPart { pack: name, object, from: at.offset, bytes: at.bytes };
+            match self.opened(settings).map_err(unavailable)?.directories.directory(&part).await {
+                Err(error) if is_inaccessible(&error) => Err(unavailable(error)),
+                read => Ok(read.ok().map(|directory| directory.bytes())),
+            }
         })
     }
 

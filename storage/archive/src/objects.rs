@@ -1,7 +1,7 @@
 //! Reads ranges of the archive's objects, whether the objects are plain or compacted.
 //!
 //! A replica is asked for blocks of a few KiB, mostly close together. Its reader therefore fetches a whole region
-//! of an object at a time, and caches recently used regions and packs. A node's reader fetches exact ranges.
+//! of an object at a time, and caches recently used regions and packs. [`PartialReader`] fetches exact ranges.
 //!
 //! An object can exist in both forms, for example after an interrupted compaction or an undelete. If one form is
 //! missing or corrupt, the reader uses the other.

@@ -29,6 +29,10 @@ pub trait Archive: Send + Sync + std::fmt::Debug {
     /// under [`SETTINGS`].
     fn read<'a>(&'a self, settings: &'a [u8], object: u64, from: u32, bytes: u32) -> Reading<'a>;
 
+    /// Reads the header and the directory of the pack `name`, and none of its blocks. Returns `None` if the pack is
+    /// missing or corrupt, and fails if the whole archive is inaccessible.
+    fn directory<'a>(&'a self, settings: &'a [u8], name: Hash, at: Location) -> Reading<'a, Option<Bytes>>;
+
     /// Reads a recording's entry of this generation and time. If the archive lacks it, reads a newer one.
     fn layout<'a>(
         &'a self,
@@ -198,6 +202,13 @@ impl Reader {
             let (ReadError::Corrupt(why) | ReadError::Unavailable(why)) = error;
             Error::Archive(format!("cannot read the archive's entry of recording {}: {why}", id.short()))
         })
+    }
+
+    /// See [`Archive::directory`].
+    pub(crate) async fn read_directory(&self, name: Hash, at: Location) -> Result<Option<Bytes>, Error> {
+        let (archive, settings) = self.archive()?;
+        let read = archive.directory(&settings, name, at).await;
+        read.map_err(|(ReadError::Corrupt(why) | ReadError::Unavailable(why))| Error::Archive(why))
     }
 
     async fn read_object(&self, object: u64, from: u32, bytes: u32) -> Result<Bytes, Error> {

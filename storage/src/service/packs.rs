@@ -10,6 +10,7 @@
 //! pack's bytes. At least half of every referenced pack is therefore in use, so packs never need to be
 //! rewritten to reclaim space.
 
+use crate::error::Error;
 use crate::journal::Location;
 use crate::repair::reader::Reader;
 use crate::service::detached::Detached;
@@ -21,6 +22,7 @@ use crate::state::command::Command;
 use crate::state::levels::PACKS;
 use crate::state::schema::{BlockRow, HINTS_MAX, Hint, Key};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use heddle_proto::compress::decompress;
 use heddle_proto::pack::{self, Place};
 use heddle_proto::{Hash, Pack, RecordingId, v1};
@@ -44,6 +46,8 @@ const INDEXES_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("4096 is not ze
 const CANDIDATES_MAX: usize = 2048;
 /// The maximum number of hints (rows that map a block hash to a pack) that one block lookup reads.
 const HINT_READS_MAX: usize = 128 << 10;
+/// The number of a recording's packs whose directories are read at once.
+const DIRECTORIES_IN_FLIGHT: usize = 16;
 /// How long a block lookup waits for this replica to apply the packs that the client has just uploaded.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -60,6 +64,16 @@ struct IndexEntries {
     packs: Vec<Hash>,
     /// For each block, the position of its pack in `packs` and the block's position in that pack.
     blocks: HashMap<[u8; 16], (u32, Place)>,
+}
+
+impl IndexEntries {
+    fn add(&mut self, pack: Hash, directory: Vec<(Hash, Place)>) {
+        let number = self.packs.len() as u32;
+        self.packs.push(pack);
+        for (hash, place) in directory {
+            self.blocks.entry(short(&hash)).or_insert((number, place));
+        }
+    }
 }
 
 /// The place from which a pack is read.
@@ -90,6 +104,12 @@ pub(crate) enum Lookup {
 /// Returns a prefix of a hash that is long enough to distinguish the blocks of one recording.
 fn short(hash: &Hash) -> [u8; 16] {
     *hash.0.first_chunk().expect("a hash has 32 bytes")
+}
+
+/// Parses the directory of the pack that begins with `start`.
+fn parse_directory(start: &[u8]) -> Option<Vec<(Hash, Place)>> {
+    let (head, rest) = start.split_first_chunk()?;
+    pack::directory(head, rest.get(..pack::directory_bytes(head)?)?)
 }
 
 fn hint(hash: &Hash) -> Hint {
@@ -230,8 +250,21 @@ impl Packs {
         let whole = whole.inspect_err(
             |error| tracing::error!(error = error.message(), pack = %name, "cannot read a pack"),
         );
-        let (head, rest) = whole.as_ref().ok()?.split_first_chunk()?;
-        pack::directory(head, rest.get(..pack::directory_bytes(head)?)?)
+        parse_directory(&whole.ok()?)
+    }
+
+    /// Like [`Packs::directory`], but fetches nothing else from the archive, and fails if that is inaccessible.
+    async fn indexed_directory(
+        &self,
+        name: Hash,
+        source: Source,
+    ) -> Result<Option<Vec<(Hash, Place)>>, Error> {
+        if source.at().object().is_some()
+            && let Some(start) = self.reader.read_directory(name, source.at()).await?
+        {
+            return Ok(parse_directory(&start));
+        }
+        Ok(self.directory(name, source).await)
     }
 
     /// Reads one block from the pack `name`.
@@ -264,13 +297,28 @@ impl Packs {
             *known = IndexEntries::default();
         }
         let before: HashSet<Hash> = known.packs.iter().copied().collect();
-        for name in packs.into_iter().filter(|name| !before.contains(name)) {
-            let Some(source) = self.source(id, name).await? else { continue };
-            let Some(directory) = self.directory(name, source).await else { continue };
-            let number = known.packs.len() as u32;
-            known.packs.push(name);
-            for (hash, place) in directory {
-                known.blocks.entry(short(&hash)).or_insert((number, place));
+        packs.retain(|name| !before.contains(name));
+        let mut is_archive_down = false;
+        for names in packs.chunks(DIRECTORIES_IN_FLIGHT) {
+            let mut reads = vec![];
+            for name in names {
+                // During an outage, each further read from the archive would take as long as its retries.
+                let source = self.source(id, *name).await?;
+                let source = source.filter(|source| !is_archive_down || source.at().object().is_none());
+                reads.extend(
+                    source.map(|source| async move { (*name, self.indexed_directory(*name, source).await) }),
+                );
+            }
+            for (name, directory) in join_all(reads).await {
+                match directory {
+                    Ok(Some(directory)) => known.add(name, directory),
+                    Ok(None) => {}
+                    Err(_) if is_archive_down => {}
+                    Err(error) => {
+                        tracing::error!(%error, pack = %name, "cannot read a pack");
+                        is_archive_down = true;
+                    }
+                }
             }
         }
         index.count.store(known.blocks.len(), Ordering::Relaxed);
