@@ -3,6 +3,7 @@
 //! Which name QEMU imports depends on its compiler, its C library and their options. Each variant here calls the tap's
 //! replacement. `stream.rs` reports any access to the log that is still missed.
 
+use super::disks::pread64;
 use super::semihosting::{__fxstat64, fstat64, lseek64, open64, read};
 use super::sleep::{poll, ppoll};
 use super::stream::{fread, fseek, ftell, fwrite, getc, putc};
@@ -67,6 +68,8 @@ variants! {
     __fread_chk | __fread_unlocked_chk(to: *mut c_void, capacity: usize, size: usize, count: usize, file: *mut File) -> usize =
         fread(to, size, count, file), if is_log(file) && size.checked_mul(count).is_some_and(|bytes| bytes <= capacity);
     __read_chk(fd: c_int, to: *mut c_void, bytes: usize, capacity: usize) -> isize = read(fd, to, bytes), if bytes <= capacity;
+    __pread_chk | __pread64_chk(fd: c_int, to: *mut u8, bytes: usize, offset: i64, capacity: usize) -> isize =
+        pread64(fd, to, bytes, offset), if bytes <= capacity;
     __open_2 | __open64_2(path: *const c_char, flags: c_int) -> c_int = open64(path, flags, 0), if flags & NEEDS_MODE == 0;
     __poll_chk(fds: *mut c_void, count: c_ulong, time: c_int, capacity: usize) -> c_int =
         poll(fds, count, time), if count as usize <= capacity / POLL_BYTES;

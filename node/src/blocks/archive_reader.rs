@@ -200,7 +200,7 @@ impl Connection {
 impl State {
     fn fail(&mut self, id: RecordingId, error: &anyhow::Error) {
         if self.pause.is_zero() {
-            tracing::info!(recording = %id, "cannot read the archive; reading through the replicas: {error:#}");
+            tracing::warn!(recording = %id, "cannot read the archive; reading through the replicas: {error:#}");
         }
         let pause = (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
         self.failure.notify_waiters();

@@ -97,7 +97,7 @@ struct Writer {
 impl DiskCache {
     /// Opens the cache in `dir`, and trims it to `bytes_max` of disk space.
     pub fn open(dir: PathBuf, bytes_max: u64) -> io::Result<DiskCache> {
-        private_dir(&dir, false).map_err(io::Error::other)?;
+        private_dir(&dir, false).map_err(|error| io::Error::other(error.to_string()))?;
         let owner = tempfile::tempfile_in(&dir)?.metadata()?.uid();
         let has_warned = std::sync::Once::new();
         let shared =
@@ -145,12 +145,17 @@ impl Shared {
         drop(index);
         let mut values = vec![None; keys.len()];
         for (path, records) in by_file {
-            let file = File::open(path).ok();
+            let file = File::open(&path).ok();
+            let mut misses = 0;
             for (at, record) in records {
                 values[at] = file.as_ref().and_then(|file| read_record(file, record, &keys[at]));
                 if values[at].is_none() {
                     self.index.lock().records.remove(&start(&keys[at]));
+                    misses += 1;
                 }
+            }
+            if misses > 0 && file.is_some() {
+                tracing::warn!("{} is damaged; fetching its data again", path.display());
             }
             let _read_only = file.map(|file| file.set_modified(SystemTime::now()));
         }
@@ -186,7 +191,7 @@ impl Shared {
             return Ok(None);
         }
         let room = (self.bytes_max / SEGMENTS_MIN).min(SEGMENT_BYTES_MAX).max(disk_bytes(1, bytes));
-        private_dir(&self.dir, false).map_err(io::Error::other)?;
+        private_dir(&self.dir, false).map_err(|error| io::Error::other(error.to_string()))?;
         if !self.trim(room)? {
             return Ok(None);
         }

@@ -8,9 +8,10 @@ use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_node::qemu::span::QemuSpan;
 use heddle_node::qemu::stepper::Stepper;
 use heddle_proto::verdict::TaskResult;
-use heddle_proto::{AsyncEvent, Body, Event, RecordingId};
+use heddle_proto::{AsyncEvent, Body, Event, Hash, RecordingId};
 use heddle_replay_engine::guest::LOOM_ELF;
 use heddle_replay_engine::machine::ReadImage;
+use heddle_store::StoreClient;
 use heddle_tests::objects::ObjectStore;
 use heddle_tests::{CommandOutput, Processes, boot_sector, new_id, page, run, skip, three_replicas, until};
 use rand::{Rng, RngCore, SeedableRng};
@@ -166,6 +167,7 @@ async fn check_sources(record: &str) {
         let text = failed.out + &failed.err;
         assert!(text.contains("inconclusive") && text.contains("cannot fetch a part of disk.img"), "{text}");
     }
+    site.run("audit -l name=t").expect(1);
     let state = site.run("state t --at end").expect(8);
     assert!(state.err.contains("cannot fetch a part of disk.img"), "{}", state.err);
 }
@@ -221,6 +223,24 @@ async fn node_without_valid_credentials_reads_through_the_replicas() {
     site.p.cluster.kill("node-2").await.unwrap();
     let read = site.replay_after_restart(false).await;
     assert!(read.archive == 0 && read.replicas > 0, "{read:?}");
+    assert!(fs::read_to_string(site.path("node-1.log")).unwrap().contains("cannot read the archive"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_does_not_fetch_a_whole_disk_to_find_one_block() {
+    let site = Site::start().await;
+    site.run(BUILTIN).expect(0);
+    site.evict();
+    let bytes_of = |name: &str| -> usize {
+        let counters = fs::read_to_string(format!("/proc/{}/io", site.p.cluster.pid(name).unwrap())).unwrap();
+        counters.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap()
+    };
+    let before = bytes_of("replica-1");
+    let store = StoreClient::new(site.p.client.file.replicas[..1].to_vec()).reading(site.id().await);
+    let block = &site.disk[..64 << 10];
+    assert!(store.get_blocks(&[Hash::of(block)]).await.unwrap()[0] == block);
+    let read = bytes_of("replica-1") - before;
+    assert!((block.len()..DISK_BYTES / 3).contains(&read), "{read}");
 }
 
 /// Fetches everything that a replay needs, except for the data of its disk.

@@ -7,7 +7,7 @@ use crate::catalog::archive::readable_error;
 use crate::catalog::listing::recording_views;
 use crate::catalog::recordings::{self, Recording};
 use crate::cluster::{Cluster, user_work};
-use crate::exit::{INTERRUPTED, OK};
+use crate::exit::{INTERRUPTED, OK, TIMEOUT};
 use crate::output;
 use crate::work::batch::{self, WaitOptions, with_events};
 use anyhow::Result;
@@ -75,7 +75,8 @@ async fn audit_once(cluster: &Cluster, command: &Audit, format: Format) -> Resul
         format,
     )
     .await?;
-    Ok(if replayed == OK { verified } else { replayed })
+    // A replay that needs a damaged block of a disk is inconclusive, and the damage is the finding.
+    Ok(if replayed == OK || (replayed == TIMEOUT && verified != OK) { verified } else { replayed })
 }
 
 /// Returns the time at which an audit last chose each recording.

@@ -1,3 +1,5 @@
+//! Tests the size limit of the disk cache, its sharing, and damage to its files.
+
 use super::*;
 use rand::{RngCore, SeedableRng};
 use tempfile::TempDir;
