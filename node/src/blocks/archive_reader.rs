@@ -252,7 +252,12 @@ impl Recording {
         let mut directories = stream::iter(Vec::from_iter(reads)).buffered(DIRECTORIES_IN_FLIGHT).enumerate();
         let mut blocks = HashMap::new();
         while let Some((pack, directory)) = directories.next().await {
-            blocks.extend(directory?.blocks().into_iter().map(|(hash, place)| (hash, (pack, place))));
+            let directory = match directory {
+                // The replicas report the damage if a replay needs one of the pack's blocks.
+                Err(error) if !is_inaccessible(&error) => continue,
+                directory => directory?,
+            };
+            blocks.extend(directory.blocks().into_iter().map(|(hash, place)| (hash, (pack, place))));
         }
         Ok(blocks)
     }

@@ -23,6 +23,8 @@ use tracing::Instrument;
 
 /// The size limit of the blocks in memory and, separately, of the images. A cache that exceeds the limit is cleared.
 const CACHE_BYTES_MAX: usize = 512 << 20;
+/// The same limit for a cache that only one task uses.
+const PRIVATE_BYTES_MAX: usize = 32 << 20;
 /// The number of requests that [`BlockCache::read_ahead`] keeps in flight.
 const READS_IN_FLIGHT: usize = 4;
 
@@ -31,6 +33,7 @@ const READS_IN_FLIGHT: usize = 4;
 pub struct BlockCache {
     fetcher: Fetcher,
     cache: Arc<Mutex<Cache>>,
+    bytes_max: usize,
     /// The first error in reading a disk image on demand, since [`BlockCache::for_row`] created the handle.
     disk_error: Arc<OnceLock<String>>,
     runtime: Handle,
@@ -45,8 +48,8 @@ struct Cache {
 }
 
 impl Cache {
-    fn insert_blocks(&mut self, blocks: impl Iterator<Item = (Hash, Bytes)>) {
-        if self.bytes > CACHE_BYTES_MAX {
+    fn insert_blocks(&mut self, blocks: impl Iterator<Item = (Hash, Bytes)>, bytes_max: usize) {
+        if self.bytes > bytes_max {
             self.blocks.clear();
             self.bytes = 0;
         }
@@ -72,6 +75,7 @@ impl BlockCache {
         BlockCache {
             fetcher: Fetcher::new(store),
             cache: Arc::default(),
+            bytes_max: CACHE_BYTES_MAX,
             disk_error: Arc::default(),
             runtime: Handle::current(),
         }
@@ -94,9 +98,14 @@ impl BlockCache {
         BlockCache { fetcher, disk_error: Arc::default(), ..self.clone() }
     }
 
-    /// Returns a handle that uses none of the data that has been cached so far, in memory or on disk.
+    /// Returns a handle that uses none of this node's cached data, and reads everything through the replicas.
     pub(crate) fn without_cached_data(&self) -> BlockCache {
-        BlockCache { fetcher: self.fetcher.without_disk(), cache: Arc::default(), ..self.clone() }
+        BlockCache {
+            fetcher: self.fetcher.replicas_only(),
+            cache: Arc::default(),
+            bytes_max: PRIVATE_BYTES_MAX,
+            ..self.clone()
+        }
     }
 
     /// Returns the client through which the cache reads.
@@ -117,7 +126,7 @@ impl BlockCache {
         let cached = Vec::from_iter(wanted.iter().map(|hash| self.in_memory(*hash)));
         let missing = missing(wanted, &cached);
         let fetched = self.fetcher.blocks(&missing).await?;
-        self.cache.lock().insert_blocks(missing.into_iter().zip(fetched.iter().cloned()));
+        self.cache.lock().insert_blocks(missing.into_iter().zip(fetched.iter().cloned()), self.bytes_max);
         Ok(merge(cached, fetched))
     }
 
@@ -210,7 +219,7 @@ impl BlockCache {
         );
         let bytes = Bytes::from(bytes);
         let mut cache = self.cache.lock();
-        cache.insert_image(image.hash, bytes.clone(), CACHE_BYTES_MAX);
+        cache.insert_image(image.hash, bytes.clone(), self.bytes_max);
         Ok(bytes)
     }
 

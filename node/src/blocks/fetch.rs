@@ -78,8 +78,8 @@ impl Fetcher {
         Fetcher { store: self.store.reading(subject.id), subject: Some(subject), ..self.clone() }
     }
 
-    pub(super) fn without_disk(&self) -> Fetcher {
-        Fetcher { disk: None, ..self.clone() }
+    pub(super) fn replicas_only(&self) -> Fetcher {
+        Fetcher { disk: None, archive: None, ..self.clone() }
     }
 
     pub(super) fn store(&self) -> &StoreClient {

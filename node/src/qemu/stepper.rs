@@ -210,6 +210,7 @@ impl Stepper {
                 let _ = self.qmp.command("replay-delete-break", json!({}));
                 let _ = self.qmp.command("stop", json!({}));
                 self.icount = if has_stalled { at } else { self.qmp.icount()? };
+                self.finish_disk_reads()?;
                 return Ok(Reached::Stuck(self.icount));
             }
         }
@@ -237,6 +238,7 @@ impl Stepper {
                 return Ok(());
             }
             ensure!(stopwatch.elapsed()? < DISK_READS_TIMEOUT, "QEMU does not finish reading its disks");
+            self.ensure_running()?;
             std::thread::sleep(DISK_READS_POLL);
             if waiting.is_empty() {
                 // The main loop has now handled these reads. In a qcow2 image, that may have started others.

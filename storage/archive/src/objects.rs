@@ -354,7 +354,7 @@ pub fn is_corruption(error: &anyhow::Error) -> bool {
     failure_of(error).is_none()
 }
 
-/// Returns whether an error of a read means that no other object can be read either, as in an outage.
+/// Returns whether an error of a read means that a request was refused or got no answer, as in an outage.
 pub fn is_inaccessible(error: &anyhow::Error) -> bool {
     matches!(failure_of(error), Some(Failure::Refused | Failure::Other))
 }

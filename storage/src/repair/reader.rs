@@ -30,7 +30,7 @@ pub trait Archive: Send + Sync + std::fmt::Debug {
     fn read<'a>(&'a self, settings: &'a [u8], object: u64, from: u32, bytes: u32) -> Reading<'a>;
 
     /// Reads the header and the directory of the pack `name`, and none of its blocks. Returns `None` if the pack is
-    /// missing or corrupt, and fails if the whole archive is inaccessible.
+    /// missing or corrupt, and fails if the request fails.
     fn directory<'a>(&'a self, settings: &'a [u8], name: Hash, at: Location) -> Reading<'a, Option<Bytes>>;
 
     /// Reads a recording's entry of this generation and time. If the archive lacks it, reads a newer one.
@@ -208,7 +208,12 @@ impl Reader {
     pub(crate) async fn read_directory(&self, name: Hash, at: Location) -> Result<Option<Bytes>, Error> {
         let (archive, settings) = self.archive()?;
         let read = archive.directory(&settings, name, at).await;
-        read.map_err(|(ReadError::Corrupt(why) | ReadError::Unavailable(why))| Error::Archive(why))
+        read.map_err(|(ReadError::Corrupt(why) | ReadError::Unavailable(why))| {
+            Error::Archive(format!(
+                "cannot read the archive's object {:016x}: {why}",
+                at.object().unwrap_or(0)
+            ))
+        })
     }
 
     async fn read_object(&self, object: u64, from: u32, bytes: u32) -> Result<Bytes, Error> {

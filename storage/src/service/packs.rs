@@ -48,6 +48,8 @@ const CANDIDATES_MAX: usize = 2048;
 const HINT_READS_MAX: usize = 128 << 10;
 /// The number of a recording's packs whose directories are read at once.
 const DIRECTORIES_IN_FLIGHT: usize = 16;
+/// The number of unreadable objects that count as an outage, in which each further read would wait for its retries.
+const FAILED_OBJECTS_MAX: usize = 3;
 /// How long a block lookup waits for this replica to apply the packs that the client has just uploaded.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -279,8 +281,14 @@ impl Packs {
         Ok(part.map(Bytes::copy_from_slice))
     }
 
-    /// Updates a recording's cached block index from the catalog.
-    async fn update(&self, id: RecordingId, index: &Index, known: &mut IndexEntries) -> Result<(), Status> {
+    /// Updates a recording's cached block index from the catalog. Returns the error if the index lacks packs because
+    /// the archive could not be read.
+    async fn update(
+        &self,
+        id: RecordingId,
+        index: &Index,
+        known: &mut IndexEntries,
+    ) -> Result<Option<Error>, Status> {
         let mut packs = vec![];
         for group in 1..=self.shards.count() {
             packs.extend(self.catalog.packs_of(group, id).map_err(internal)?);
@@ -298,32 +306,31 @@ impl Packs {
         }
         let before: HashSet<Hash> = known.packs.iter().copied().collect();
         packs.retain(|name| !before.contains(name));
-        let mut is_archive_down = false;
+        let mut failures: HashMap<Option<u64>, Error> = HashMap::new();
         for names in packs.chunks(DIRECTORIES_IN_FLIGHT) {
             let mut reads = vec![];
-            for name in names {
-                // During an outage, each further read from the archive would take as long as its retries.
-                let source = self.source(id, *name).await?;
-                let source = source.filter(|source| !is_archive_down || source.at().object().is_none());
-                reads.extend(
-                    source.map(|source| async move { (*name, self.indexed_directory(*name, source).await) }),
-                );
+            for &name in names {
+                let Some(source) = self.source(id, name).await? else { continue };
+                let object = source.at().object();
+                if object.is_none()
+                    || (failures.len() < FAILED_OBJECTS_MAX && !failures.contains_key(&object))
+                {
+                    reads.push(async move { (name, object, self.indexed_directory(name, source).await) });
+                }
             }
-            for (name, directory) in join_all(reads).await {
+            for (name, object, directory) in join_all(reads).await {
                 match directory {
-                    Ok(Some(directory)) => known.add(name, directory),
-                    Ok(None) => {}
-                    Err(_) if is_archive_down => {}
+                    Ok(directory) => directory.into_iter().for_each(|directory| known.add(name, directory)),
                     Err(error) => {
                         tracing::error!(%error, pack = %name, "cannot read a pack");
-                        is_archive_down = true;
+                        failures.insert(object, error);
                     }
                 }
             }
         }
         index.count.store(known.blocks.len(), Ordering::Relaxed);
         self.shrink();
-        Ok(())
+        Ok(failures.into_values().next())
     }
 
     /// Returns a compressed block from one of a recording's packs, if this replica has it.
@@ -335,12 +342,13 @@ impl Packs {
     ) -> Result<Option<Bytes>, Status> {
         let index = self.index(id);
         let mut known = index.known.lock().await;
+        let mut failure = None;
         for is_updated in [false, true] {
             if is_updated {
                 if rows == Lookup::Cached {
                     return Ok(None);
                 }
-                self.update(id, &index, &mut known).await?;
+                failure = self.update(id, &index, &mut known).await?;
             }
             let Some((number, place)) = known.blocks.get(&short(hash)).copied() else { continue };
             let name = known.packs[number as usize];
@@ -351,7 +359,8 @@ impl Packs {
                 return Ok(Some(block));
             }
         }
-        Ok(None)
+        // A caller may conclude from a missing block that it is lost.
+        failure.map_or(Ok(None), |error| Err(internal(error)))
     }
 
     /// Searches all cached indexes for a block. This serves clients of release 0.4.0, whose requests do not

@@ -1,10 +1,10 @@
 //! Reads only those parts of an archived recording that a replay needs.
 
 use super::{Form, Objects, chunks_of};
-use crate::bucket::Bucket;
+use crate::bucket::{Bucket, READS};
 use crate::cache::Cache;
 use crate::format::{Entry, LogPart, PackPart, object_number};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use heddle_link::boxed;
 use heddle_proto::chunk::HEADER_BYTES;
@@ -89,8 +89,13 @@ impl PartialReader {
                 _ => Ok(start),
             }
         };
-        let directory = Directory::parse(objects.in_either_form(object, read).await?);
-        directory.with_context(|| format!("the directory of pack {} is corrupt", part.pack.short()))
+        for _ in 0..READS {
+            match Directory::parse(objects.in_either_form(object, read).await?) {
+                Some(directory) => return Ok(directory),
+                None => objects.forget(object),
+            }
+        }
+        bail!("the directory of pack {} is corrupt", part.pack.short())
     }
 
     /// Returns the chunks that contain `events`, after verifying their hashes and their links.
