@@ -50,6 +50,9 @@ impl Site {
         boot_sector::write(p.cluster.dir());
         let path = p.cluster.dir().join("disk.img");
         let mut disk = fs::read(&path).unwrap();
+        // QEMU reads the first block when it starts, so move the guest's accesses from sector 8 to sector 776.
+        let packet = disk.windows(9).position(|bytes| bytes == [16, 0, 1, 0, 0, 0x80, 0, 0, 8]).unwrap();
+        disk[packet + 9] = 3;
         disk.resize(DISK_BYTES, 0);
         rand::rngs::StdRng::seed_from_u64(1).fill_bytes(&mut disk[512..]);
         fs::write(path, &disk).unwrap();
@@ -243,12 +246,15 @@ async fn replica_does_not_fetch_a_whole_disk_to_find_one_block() {
     assert!((block.len()..DISK_BYTES / 3).contains(&read), "{read}");
 }
 
-/// Fetches everything that a replay needs, except for the data of its disk.
+/// Fetches everything that a replay needs until its boot sector reads the disk.
 async fn fetch_span(site: &Site, retry_timeout: Duration) -> QemuSpan {
     let store = site.p.client.store.with_retry_timeout(retry_timeout);
-    QemuSpan::fetch(&store, &BlockCache::new(store.clone()), site.id().await, Default::default())
-        .await
-        .unwrap()
+    let blocks = BlockCache::new(store.clone());
+    let span = QemuSpan::fetch(&store, &blocks, site.id().await, Default::default()).await.unwrap();
+    span.blocks().get(span.end.as_slice()).await.unwrap();
+    let disk = span.blocks().disk_on_demand(&span.spec().unwrap().disks[0].image).await.unwrap();
+    tokio::task::spawn_blocking(move || disk.head()).await.unwrap().unwrap();
+    span
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -283,9 +289,10 @@ async fn qemu_saves_no_state_while_a_read_waits_for_its_block() {
     let site = Site::start().await;
     site.run(&format!("{QEMU},format=raw")).expect(0);
     let span = fetch_span(&site, Duration::from_secs(60)).await;
-    // The firmware polls for the completion of each request, so the first read is in flight just before its event.
+    // The firmware polls for the completion of each request, so a read is in flight just before its event. The first
+    // one loads the boot sector.
     let is_completion = |event: &&Event| matches!(event.body, Body::Async(AsyncEvent::Block { .. }));
-    let icount = span.events.iter().find(is_completion).unwrap().icount - 1;
+    let icount = span.events.iter().filter(is_completion).nth(1).unwrap().icount - 1;
     site.signal_replicas(Signal::STOP);
     let capture = tokio::task::spawn_blocking(move || {
         let build = QemuBuild::probe("qemu-system-x86_64".as_ref()).unwrap();
