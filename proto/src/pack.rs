@@ -62,6 +62,17 @@ pub fn directory(head: &[u8; HEAD], bytes: &[u8]) -> Option<Vec<(Hash, Place)>> 
     Some(entries.collect())
 }
 
+/// Returns the offset at which the directory ends in the pack that begins with `start`, or `None` if the header is
+/// truncated or invalid.
+pub fn directory_end(start: &[u8]) -> Option<usize> {
+    directory_bytes(start.first_chunk()?)?.checked_add(HEAD)
+}
+
+/// Like [`directory`], but takes the start of a pack, which may continue after the directory.
+pub fn directory_in(start: &[u8]) -> Option<Vec<(Hash, Place)>> {
+    directory(start.first_chunk()?, start.get(HEAD..directory_end(start)?)?)
+}
+
 /// A pack whose directory and block checksums have been validated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pack {
@@ -103,10 +114,8 @@ impl Pack {
     /// Parses a pack. Returns `None` unless the directory is valid and intact blocks fill the rest of the
     /// input.
     pub fn parse(bytes: Bytes) -> Option<Pack> {
-        let (head, rest) = bytes.split_first_chunk::<HEAD>()?;
-        let length = directory_bytes(head)?;
-        let blocks = directory(head, rest.get(..length)?)?;
-        let first = HEAD + length;
+        let blocks = directory_in(&bytes)?;
+        let first = directory_end(&bytes)?;
         let mut filled = first;
         for (_, place) in &blocks {
             let from = place.from as usize;

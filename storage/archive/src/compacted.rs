@@ -179,11 +179,10 @@ pub struct SplitPack {
 impl SplitPack {
     /// Splits the pack at the start of `bytes`. Returns `None` if that pack is truncated or corrupt.
     pub fn first(bytes: &Bytes) -> Option<SplitPack> {
-        let (head, rest) = bytes.split_first_chunk::<{ pack::HEAD }>()?;
-        let length = pack::directory_bytes(head)?;
-        let mut places = pack::directory(head, rest.get(..length)?)?;
+        let mut places = pack::directory_in(bytes)?;
+        let directory = bytes.slice(..pack::directory_end(bytes)?);
         places.sort_unstable_by_key(|(_, place)| place.from);
-        let mut end = pack::HEAD + length;
+        let mut end = directory.len();
         let mut all = vec![];
         let mut recompressed = vec![];
         for (_, place) in places {
@@ -202,7 +201,6 @@ impl SplitPack {
                 return None;
             }
         }
-        let directory = bytes.slice(..pack::HEAD + length);
         let contents = Contents::parse(all)?;
         Some(SplitPack { name: Hash::of(&bytes[..end]), bytes: end as u32, directory, contents })
     }

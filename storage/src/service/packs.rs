@@ -108,12 +108,6 @@ fn short(hash: &Hash) -> [u8; 16] {
     *hash.0.first_chunk().expect("a hash has 32 bytes")
 }
 
-/// Parses the directory of the pack that begins with `start`.
-fn parse_directory(start: &[u8]) -> Option<Vec<(Hash, Place)>> {
-    let (head, rest) = start.split_first_chunk()?;
-    pack::directory(head, rest.get(..pack::directory_bytes(head)?)?)
-}
-
 fn hint(hash: &Hash) -> Hint {
     *hash.0.first_chunk().expect("a hash has 32 bytes")
 }
@@ -252,7 +246,7 @@ impl Packs {
         let whole = whole.inspect_err(
             |error| tracing::error!(error = error.message(), pack = %name, "cannot read a pack"),
         );
-        parse_directory(&whole.ok()?)
+        pack::directory_in(&whole.ok()?)
     }
 
     /// Like [`Packs::directory`], but fetches nothing else from the archive, and fails if that is inaccessible.
@@ -264,7 +258,7 @@ impl Packs {
         if source.at().object().is_some()
             && let Some(start) = self.reader.read_directory(name, source.at()).await?
         {
-            return Ok(parse_directory(&start));
+            return Ok(pack::directory_in(&start));
         }
         Ok(self.directory(name, source).await)
     }

@@ -31,24 +31,18 @@ pub struct Directory(Bytes);
 impl Directory {
     /// Takes the directory from the start of a pack. Returns `None` if it is truncated or corrupt.
     pub fn parse(start: Bytes) -> Option<Directory> {
-        let end = directory_end(&start).filter(|end| *end <= start.len())?;
-        let directory = Directory(start.slice(..end));
-        directory.try_blocks().map(|_| directory)
+        pack::directory_in(&start)?;
+        Some(Directory(start.slice(..pack::directory_end(&start)?)))
     }
 
     /// Returns the pack's blocks.
     pub fn blocks(&self) -> Vec<(Hash, Place)> {
-        self.try_blocks().expect("`parse` has checked the directory")
+        pack::directory_in(&self.0).expect("`parse` has checked the directory")
     }
 
     /// Returns the bytes that [`Directory::parse`] accepts.
     pub fn bytes(&self) -> Bytes {
         self.0.clone()
-    }
-
-    fn try_blocks(&self) -> Option<Vec<(Hash, Place)>> {
-        let (head, rest) = self.0.split_first_chunk()?;
-        pack::directory(head, rest)
     }
 }
 
@@ -82,7 +76,7 @@ impl PartialReader {
             }
             let start =
                 objects.stored(form, object, from, part.bytes.min(DIRECTORY_GUESS_BYTES).into()).await?;
-            match directory_end(&start) {
+            match pack::directory_end(&start) {
                 Some(end) if end > start.len() && end <= part.bytes as usize => {
                     objects.stored(form, object, from, end as u64).await
                 }
@@ -158,11 +152,6 @@ impl PartialReader {
 
 fn number(object: &str) -> Result<u64> {
     object_number(object).context("invalid object name")
-}
-
-/// Returns the offset at which the directory ends in the pack that begins with `start`.
-fn directory_end(start: &[u8]) -> Option<usize> {
-    pack::directory_bytes(start.first_chunk()?)?.checked_add(pack::HEAD)
 }
 
 #[cfg(test)]
