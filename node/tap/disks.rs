@@ -164,33 +164,48 @@ fn inode(fd: c_int) -> Option<Inode> {
     (status == 0).then_some(Inode { device: stat[0], number: stat[1], bytes: stat[6] })
 }
 
-/// Defines replacements for the functions that read into one buffer, or into several.
-macro_rules! replace {
-    (one: $($name:ident),*) => {$(
-        #[unsafe(no_mangle)]
-        pub unsafe extern "C" fn $name(fd: c_int, start: *mut u8, bytes: usize, offset: i64) -> isize {
-            match Disk::find(fd) {
-                // SAFETY: the caller's buffer is writable.
-                Some(disk) => unsafe { disk.read(&[Buffer { start, bytes }], offset) },
-                None => next!(c_name!($name), fn(c_int, *mut u8, usize, i64) -> isize, fd, start, bytes, offset),
-            }
-        }
-    )*};
-    (several: $($name:ident($($flags:ident: $kind:ty)?)),*) => {$(
-        #[unsafe(no_mangle)]
-        pub unsafe extern "C" fn $name(fd: c_int, list: *const Buffer, count: c_int, offset: i64, $($flags: $kind)?) -> isize {
-            match Disk::find(fd).filter(|_| count > 0) {
-                // SAFETY: the caller's list has `count` writable buffers.
-                Some(disk) => unsafe { disk.read(core::slice::from_raw_parts(list, count as usize), offset) },
-                None => next!(
-                    c_name!($name),
-                    fn(c_int, *const Buffer, c_int, i64 $(, $kind)?) -> isize,
-                    fd, list, count, offset $(, $flags)?
-                ),
-            }
-        }
-    )*};
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn pread64(fd: c_int, start: *mut u8, bytes: usize, offset: i64) -> isize {
+    match Disk::find(fd) {
+        // SAFETY: the caller's buffer is writable.
+        Some(disk) => unsafe { disk.read(&[Buffer { start, bytes }], offset) },
+        None => next!(c"pread64", fn(c_int, *mut u8, usize, i64) -> isize, fd, start, bytes, offset),
+    }
 }
 
-replace!(one: pread, pread64);
-replace!(several: preadv(), preadv64(), preadv2(flags: c_int), preadv64v2(flags: c_int));
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn preadv64(fd: c_int, list: *const Buffer, count: c_int, offset: i64) -> isize {
+    // SAFETY: the caller's list has `count` writable buffers.
+    unsafe { read_list(fd, list, count, offset) }.unwrap_or_else(|| {
+        next!(c"preadv64", fn(c_int, *const Buffer, c_int, i64) -> isize, fd, list, count, offset)
+    })
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn preadv64v2(
+    fd: c_int,
+    list: *const Buffer,
+    count: c_int,
+    offset: i64,
+    flags: c_int,
+) -> isize {
+    // SAFETY: the caller's list has `count` writable buffers.
+    unsafe { read_list(fd, list, count, offset) }.unwrap_or_else(|| {
+        next!(
+            c"preadv64v2",
+            fn(c_int, *const Buffer, c_int, i64, c_int) -> isize,
+            fd,
+            list,
+            count,
+            offset,
+            flags
+        )
+    })
+}
+
+/// Reads like `preadv` if `fd` refers to a placeholder. `list` must have `count` writable buffers.
+unsafe fn read_list(fd: c_int, list: *const Buffer, count: c_int, offset: i64) -> Option<isize> {
+    let disk = Disk::find(fd).filter(|_| count > 0)?;
+    // SAFETY: the caller guarantees this.
+    Some(unsafe { disk.read(core::slice::from_raw_parts(list, count as usize), offset) })
+}

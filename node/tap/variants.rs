@@ -3,7 +3,7 @@
 //! Which name QEMU imports depends on its compiler, its C library and their options. Each variant here calls the tap's
 //! replacement. `stream.rs` reports any access to the log that is still missed.
 
-use super::disks::pread64;
+use super::disks::{Buffer, pread64, preadv64, preadv64v2};
 use super::semihosting::{__fxstat64, fstat64, lseek64, open64, read};
 use super::sleep::{poll, ppoll};
 use super::stream::{fread, fseek, ftell, fwrite, getc, putc};
@@ -47,6 +47,10 @@ variants! {
     ftello | ftello64(file: *mut File) -> c_long = ftell(file);
     open(path: *const c_char, flags: c_int, mode: u32) -> c_int = open64(path, flags, mode);
     lseek(fd: c_int, offset: i64, whence: c_int) -> i64 = lseek64(fd, offset, whence);
+    pread(fd: c_int, to: *mut u8, bytes: usize, offset: i64) -> isize = pread64(fd, to, bytes, offset);
+    preadv(fd: c_int, list: *const Buffer, count: c_int, offset: i64) -> isize = preadv64(fd, list, count, offset);
+    preadv2(fd: c_int, list: *const Buffer, count: c_int, offset: i64, flags: c_int) -> isize =
+        preadv64v2(fd, list, count, offset, flags);
     fstat(fd: c_int, out: *mut i64) -> c_int = fstat64(fd, out);
     __fxstat(version: c_int, fd: c_int, out: *mut i64) -> c_int = __fxstat64(version, fd, out);
 }
