@@ -50,7 +50,7 @@ pub struct DiskCache(Arc<Shared>);
 struct Shared {
     dir: PathBuf,
     bytes_max: u64,
-    /// The user who owns this process's files in `dir`. Another user could forge a segment.
+    /// The user ID of the files that this process creates. Segments of other users are ignored, as they could be forged.
     owner: u32,
     index: Mutex<Index>,
     /// The segment to which this process appends. Lock it before the index.
@@ -130,7 +130,7 @@ impl DiskCache {
 
 impl Shared {
     fn get(&self, keys: &[Hash]) -> Vec<Option<Bytes>> {
-        let mut by_file: BTreeMap<PathBuf, Vec<(usize, Record)>> = BTreeMap::new();
+        let mut by_segment: BTreeMap<u32, (PathBuf, Vec<(usize, Record)>)> = BTreeMap::new();
         let mut index = self.index.lock();
         if index.scanned_at.is_none_or(|at| at.elapsed() >= SCAN_INTERVAL)
             && keys.iter().any(|key| !index.records.contains_key(&start(key)))
@@ -139,12 +139,14 @@ impl Shared {
         }
         for (at, key) in keys.iter().enumerate() {
             if let Some(record) = index.records.get(&start(key)) {
-                by_file.entry(index.segments[&record.segment].path.clone()).or_default().push((at, *record));
+                let first = || (index.segments[&record.segment].path.clone(), vec![]);
+                let (_, records) = by_segment.entry(record.segment).or_insert_with(first);
+                records.push((at, *record));
             }
         }
         drop(index);
         let mut values = vec![None; keys.len()];
-        for (path, records) in by_file {
+        for (path, records) in by_segment.into_values() {
             let file = File::open(&path).ok();
             let mut misses = 0;
             for (at, record) in records {
