@@ -1,4 +1,4 @@
-//! Tests what a node fetches for a replay, and from where.
+//! Tests how much data a node fetches for a replay, and whether it uses its cache, the archive or a replica.
 
 use heddle_node::blocks::BlockCache;
 use heddle_node::control::Control;
