@@ -63,6 +63,9 @@ pub async fn index(
 /// replay continues. At most one snapshot is taken between the same two events, because QEMU's saved state
 /// already accounts for all of the instructions between them.
 fn choose_icounts(events: &[Event], begin: u64, count: usize, existing: &[u64]) -> Vec<Vec<u64>> {
+    // Depending on the host's load, QEMU can log thousands of clock reads before the first instruction and after the
+    // last one. No snapshot can divide those, so they add nothing to the cost.
+    let events = &events[events.partition_point(|event| event.icount <= begin).saturating_sub(1)..];
     let cost = |at: usize| u128::from(events[at].icount - begin) + at as u128 * u128::from(EVENT_COST);
     let is_free = |at: &usize| {
         let from = events[*at].icount;
@@ -74,7 +77,6 @@ fn choose_icounts(events: &[Event], begin: u64, count: usize, existing: &[u64]) 
     };
     let gaps: Vec<usize> = (0..events.len().saturating_sub(1)).filter(is_free).collect();
     let Some(last) = events.last() else { return vec![] };
-    // QEMU can log thousands of clock reads after the last instruction, and no snapshot can divide those.
     let whole = cost(events.partition_point(|event| event.icount < last.icount));
     let share = |part: u128| whole * part / (count as u128 + 1);
     let gap_at = |ideal: u128| gaps.partition_point(|at| cost(*at) < ideal).saturating_sub(1);
@@ -118,6 +120,19 @@ mod tests {
         let candidates = choose_icounts(&[0, 100, 200, 300].map(event), 0, 15, &[]);
         let gaps = Vec::from_iter(candidates.iter().filter_map(|icounts| Some(icounts.first()? / 100)));
         assert_eq!(gaps, [0, 1, 2]);
+    }
+
+    #[test]
+    fn ignores_the_events_before_the_first_and_after_the_last_instruction() {
+        let event = |icount| Event { icount, role: Role::Vcpu, body: Body::Qemu(QemuEvent::Interrupt) };
+        for begin in [0, 7_000] {
+            for count in [1, 80, 5_000] {
+                let events = [vec![event(begin); count], vec![event(begin + 50_000); count]].concat();
+                // The work is 50,000 instructions and the one event that ends them.
+                let middle = begin + (50_000 + EVENT_COST) / 2;
+                assert_eq!(choose_icounts(&events, begin, 1, &[]), [[middle]], "{count} events at {begin}");
+            }
+        }
     }
 
     #[test]
