@@ -8,6 +8,7 @@ mod dispatcher;
 mod ended;
 mod findings;
 mod idle_nodes;
+mod job_rows;
 mod jobs;
 mod leadership;
 mod metrics;

@@ -1,6 +1,7 @@
 //! Writes the coordinator's changes to the store with group commit: while one group of rows is being written,
 //! new changes collect in the next group.
 
+use super::job_rows::{JobRows, Write};
 use super::stop::StopSignal;
 use super::stored_notes::{replay_result_rows, serial_row, verification_row};
 use crate::schedule::Changes;
@@ -39,14 +40,19 @@ enum Row {
 }
 
 impl Row {
-    fn encode(self) -> Option<Vec<u8>> {
-        Some(match self {
-            Row::Job(job) => serde_json::to_vec(&job).expect("cannot encode a job as JSON"),
-            Row::Results(jobs) => encode_results(&jobs),
-            Row::Batch(row) => row.encode_to_vec(),
-            Row::Encoded(bytes) => bytes,
-            Row::Deleted => return None,
-        })
+    fn of_job(job: Job) -> (String, Row) {
+        (format!("job/{}", job.id), Row::Job(Box::new(job)))
+    }
+
+    fn encode(self, key: String, job_rows: &mut JobRows) -> Vec<Write> {
+        let value = match self {
+            Row::Job(job) => return job_rows.encode(*job),
+            Row::Results(jobs) => Some(encode_results(&jobs)),
+            Row::Batch(row) => Some(row.encode_to_vec()),
+            Row::Encoded(bytes) => Some(bytes),
+            Row::Deleted => None,
+        };
+        vec![(key, value)]
     }
 }
 
@@ -108,7 +114,7 @@ impl Commits {
     pub(super) fn add(&self, changes: Changes) -> u64 {
         let is_urgent =
             !changes.jobs.is_empty() || !changes.batches.is_empty() || !changes.hunting.is_empty();
-        let jobs = changes.jobs.into_iter().map(|job| (format!("job/{}", job.id), Row::Job(Box::new(job))));
+        let jobs = changes.jobs.into_iter().map(Row::of_job);
         let results = changes.results.into_iter().map(|(key, jobs)| (key, Row::Results(jobs)));
         let batches = changes.batches.into_iter().map(|row| {
             let id = row.plan.as_ref().map(|plan| plan.id.as_str()).unwrap_or_default();
@@ -125,6 +131,11 @@ impl Commits {
             (format!("{}{id}", batch::HUNTING_KEY), hunting.map_or(Row::Deleted, encode))
         });
         self.enqueue(jobs.chain(results).chain(batches).chain(judged).chain(hunting), is_urgent)
+    }
+
+    /// Queues the jobs that a previous coordinator has stored in parts, and the deletion of those parts.
+    pub(super) fn consolidate(&self, jobs: Vec<Job>, parts: impl Iterator<Item = String>) {
+        self.enqueue(jobs.into_iter().map(Row::of_job).chain(parts.map(|key| (key, Row::Deleted))), true);
     }
 
     /// Queues rows that are already encoded, and returns their commit group.
@@ -179,6 +190,7 @@ impl Commits {
     }
 
     async fn write(self) {
+        let mut job_rows = JobRows::default();
         loop {
             self.wake.notified().await;
             loop {
@@ -194,7 +206,8 @@ impl Commits {
                     pending.is_urgent = false;
                     (std::mem::take(&mut pending.rows), pending.group)
                 };
-                if !self.write_group(rows).await {
+                let writes = rows.into_iter().flat_map(|(key, row)| row.encode(key, &mut job_rows));
+                if !self.write_group(writes).await {
                     return;
                 }
                 self.written.send_replace(group);
@@ -203,13 +216,12 @@ impl Commits {
     }
 
     /// Writes a group, in several requests if it is large. Returns false if this coordinator must stop.
-    async fn write_group(&self, rows: BTreeMap<String, Row>) -> bool {
+    async fn write_group(&self, writes: impl Iterator<Item = Write>) -> bool {
         let mut puts = vec![];
         let mut deletes = vec![];
         let mut bytes = 0;
         let mut keys = 0;
-        for (key, row) in rows {
-            let value = row.encode();
+        for (key, value) in writes {
             let more = value.as_ref().map_or(0, Vec::len);
             if keys > 0 && (bytes + more > GROUP_BYTES || keys + key.len() > KEYS_BYTES) {
                 if !self.put(std::mem::take(&mut puts), std::mem::take(&mut deletes)).await {

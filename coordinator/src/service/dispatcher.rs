@@ -5,6 +5,7 @@ mod hunts;
 use super::commits::Commits;
 use super::findings::Findings;
 use super::idle_nodes::IdleNodes;
+use super::job_rows::{self, CHANGES};
 use super::jobs::Jobs;
 use super::planner::Planner;
 use super::stop::StopSignal;
@@ -13,7 +14,6 @@ use super::stored::batch_rows;
 use super::stored_recordings::read_recording;
 use crate::schedule::{Scheduler, SurplusRun};
 use crate::work::batch::{self, Batch};
-use crate::work::job::Job;
 use anyhow::{Context, Result};
 use heddle_link::clock::unix_ms;
 use heddle_proto::manifest::{HOLD, Manifest};
@@ -72,21 +72,7 @@ impl Dispatcher {
 
     /// Loads the jobs and batches that the previous coordinator left unfinished. Finished work is not loaded.
     pub(super) async fn take_over(&self) -> Result<()> {
-        let mut after = String::new();
-        loop {
-            let (rows, more) = self.store.meta_page("job/", &after).await.context("cannot read the jobs")?;
-            after = rows.last().map(|row| row.key.clone()).unwrap_or_default();
-            let jobs = rows.iter().map(|row| {
-                serde_json::from_slice::<Job>(&row.value)
-                    .with_context(|| format!("cannot parse row {}", row.key))
-            });
-            let jobs = jobs.collect::<Result<Vec<Job>>>()?;
-            let running = jobs.into_iter().filter(|job| job.state == JobState::Running);
-            self.scheduler.lock().take_over(running, self.jobs.now());
-            if !more || rows.is_empty() {
-                break;
-            }
-        }
+        self.take_over_jobs().await?;
         let hunting = self
             .store
             .meta_scan(batch::HUNTING_KEY)
@@ -113,6 +99,23 @@ impl Dispatcher {
         }
         // Delete the remaining `Hunting` records, because their batches have already ended.
         self.commits.delete(hunting.into_keys());
+        Ok(())
+    }
+
+    async fn take_over_jobs(&self) -> Result<()> {
+        let changes = self.store.meta_scan(CHANGES).await.context("cannot read the jobs")?;
+        let mut changed = vec![];
+        let mut pages = self.store.meta_pages("job/");
+        while let Some(rows) = pages.next_page().await.context("cannot read the jobs")? {
+            for row in &rows {
+                let (job, is_changed) = job_rows::decode(row, &changes)?;
+                if job.state == JobState::Running {
+                    changed.extend(is_changed.then(|| job.clone()));
+                    self.scheduler.lock().take_over([job], self.jobs.now());
+                }
+            }
+        }
+        self.commits.consolidate(changed, changes.into_iter().map(|row| row.key));
         Ok(())
     }
 

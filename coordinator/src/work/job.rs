@@ -121,7 +121,7 @@ pub enum Work {
 }
 
 /// The unit of work that is leased to a node: one operation on one span.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Task {
     /// The operation to perform.
     pub work: Work,

@@ -18,7 +18,7 @@ use heddle_proto::wire::Phase;
 use serde::{Deserialize, Serialize};
 
 /// A replay that diverged, and that started or ended at a snapshot.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SnapshotAttempt {
     span: Span,
     verdict: Verdict,
