@@ -4,6 +4,7 @@ use super::{pack_loose_blocks, store_emulator};
 use crate::blocks::BlockCache;
 use crate::qemu::install::builds::QemuBuild;
 use anyhow::Result;
+use futures_util::{StreamExt, stream};
 use heddle_archive::backup::{Backup, BackupResult};
 use heddle_archive::sweep::{GRACE_PERIOD, KeepDeleted, Options, SweepReport};
 use heddle_archive::{Archive, Catalog, Warn, results};
@@ -15,8 +16,11 @@ use heddle_proto::wire::RecordingState;
 use heddle_proto::{Manifest, RecordingId, v1};
 use heddle_store::StoreError;
 use heddle_store::wire::TrashScope;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::time::Instant;
+
+/// The number of recordings that are backed up at a time. Each may buffer a few objects.
+const CONCURRENCY: usize = 8;
 
 /// One run of a backup.
 pub struct BackupRun<'a> {
@@ -66,6 +70,13 @@ struct Totals {
     first_failure: Option<String>,
 }
 
+/// The outcome for one recording.
+enum Added {
+    Done(BackupResult),
+    Skipped,
+    Failed(String),
+}
+
 impl BackupRun<'_> {
     /// Backs up the cluster's recordings, results and accepted findings. `find_qemu` returns the installed QEMU build
     /// with a given name.
@@ -79,13 +90,13 @@ impl BackupRun<'_> {
         let url = &self.destination.settings.url;
         let started = Instant::now();
         let started_unix_ms = unix_ms();
-        let mut backup = Backup::open(catalog, archive, self.verifies).await?;
+        let backup = Backup::open(catalog, archive, self.verifies).await?;
         results::import_forgotten(catalog, archive, self.warn).await?;
         // Read the results before listing the recordings. Each result then belongs to a recording that is in the
         // list, unless the recording was deleted.
         let notes = results::Staged::read(catalog, archive, true).await?;
         let total = self.store_emulators(find_qemu).await?;
-        let mut totals = self.add_all(&mut backup, total, progress).await?;
+        let mut totals = self.add_all(&backup, total, progress).await?;
         notes.commit(catalog).await?;
 
         let removes_unreferenced = self.removes_unreferenced;
@@ -168,7 +179,7 @@ impl BackupRun<'_> {
     /// Backs up every recording that has ended. A recording that fails is reported and does not stop the others.
     async fn add_all(
         &self,
-        backup: &mut Backup<'_>,
+        backup: &Backup<'_>,
         total: u64,
         mut progress: impl FnMut(BackupProgress),
     ) -> Result<Totals> {
@@ -181,12 +192,22 @@ impl BackupRun<'_> {
         while let Some(mut rows) = pages.next_page().await? {
             rows.retain(|row| row.state != RecordingState::Recording);
             let unchanged = backup.unchanged(&rows).await?;
-            for row in &rows {
-                match unchanged.contains(&RecordingId::from_slice(&row.recording)?) {
-                    true => totals.recordings += 1,
-                    false => self.add_one(backup, &blocks, row, &mut totals).await?,
+            let mut adding = stream::iter(rows)
+                .map(|row| self.add_one(backup, &blocks, &unchanged, row))
+                .buffer_unordered(CONCURRENCY);
+            while let Some(added) = adding.next().await {
+                let (row, result) = added?;
+                match result {
+                    Added::Done(BackupResult { bytes, is_repaired }) => {
+                        totals.recordings += 1;
+                        totals.bytes += bytes;
+                        totals.new += u64::from(bytes > 0);
+                        totals.repaired += u64::from(is_repaired);
+                    }
+                    Added::Skipped => {}
+                    Added::Failed(failure) => self.add_failure(&mut totals, failure),
                 }
-                done.position += size(row);
+                done.position += size(&row);
                 done.total = done.total.max(done.position);
                 done.bytes_written = totals.bytes;
                 progress(done);
@@ -197,42 +218,40 @@ impl BackupRun<'_> {
 
     async fn add_one(
         &self,
-        backup: &mut Backup<'_>,
+        backup: &Backup<'_>,
         blocks: &BlockCache,
-        row: &v1::RecordingRow,
-        totals: &mut Totals,
-    ) -> Result<()> {
+        unchanged: &HashSet<RecordingId>,
+        row: v1::RecordingRow,
+    ) -> Result<(v1::RecordingRow, Added)> {
         let store = &self.catalog.store;
         let id = RecordingId::from_slice(&row.recording)?;
+        if unchanged.contains(&id) {
+            return Ok((row, Added::Done(BackupResult::default())));
+        }
         let add = async {
-            if !backup.has(row) {
-                pack_loose_blocks(store, blocks, row, Manifest::decode(&row.manifest)?).await?;
+            if !backup.has(&row) {
+                pack_loose_blocks(store, blocks, &row, Manifest::decode(&row.manifest)?).await?;
             }
-            backup.add(row).await
+            backup.add(&row).await
         };
-        match add.await {
-            Ok(BackupResult { bytes, is_repaired }) => {
-                totals.recordings += 1;
-                totals.bytes += bytes;
-                totals.new += u64::from(bytes > 0);
-                totals.repaired += u64::from(is_repaired);
-            }
+        let added = match add.await {
+            Ok(result) => Added::Done(result),
             Err(error) => match store.get(id).await {
                 // The recording was deleted in the meantime.
-                Err(StoreError::NotFound(_)) => {}
+                Err(StoreError::NotFound(_)) => Added::Skipped,
                 // Like any recording that had not ended when this backup began, it is left to the next one.
-                Ok(now) if was_resumed(row, &now) => {}
+                Ok(now) if was_resumed(&row, &now) => Added::Skipped,
                 Err(outage @ StoreError::Unavailable(_)) => return Err(outage.into()),
                 _ => {
                     backup.ensure_usable().await?;
                     let name =
                         Manifest::decode(&row.manifest).map(|manifest| escape_controls(&manifest.name));
                     let name = name.unwrap_or_default();
-                    self.add_failure(totals, format!("{name} ({}) is not backed up: {error:#}", id.short()));
+                    Added::Failed(format!("{name} ({}) is not backed up: {error:#}", id.short()))
                 }
             },
-        }
-        Ok(())
+        };
+        Ok((row, added))
     }
 
     fn add_failure(&self, totals: &mut Totals, failure: String) {

@@ -1,6 +1,7 @@
 //! A complete, incremental copy of a store in a location of its own, in the archive's format.
 
 pub mod destination;
+mod packs;
 
 use crate::backup_runs::{Runs, label_difference, lost_labels};
 use crate::bucket::Bucket;
@@ -8,7 +9,7 @@ use crate::catalog::{Catalog, NOTE_ROWS};
 use crate::deletion_log::DeletionLog;
 use crate::entries::{self, ListedEntry, PAGE_RECORDINGS};
 use crate::fence::Lock;
-use crate::format::{Entry, PackPart, object_number, revision_of, to_pack_part};
+use crate::format::{Entry, PackPart, object_number, revision_of};
 use crate::holds;
 use crate::names::{DATA, DENSE};
 use crate::objects::Objects;
@@ -21,6 +22,8 @@ use heddle_link::clock::unix_ms;
 use heddle_proto::archive::{DELETED_NOTES, was_resumed};
 use heddle_proto::{Hash, RecordingId, v1};
 use lru::LruCache;
+use packs::Packs;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::num::NonZeroUsize;
 
@@ -28,7 +31,7 @@ use std::num::NonZeroUsize;
 /// stores a second copy. Packs that many recordings share are the last to be forgotten.
 const PACKS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 19).expect("the capacity is not zero");
 
-/// An open backup, which is updated one recording at a time.
+/// An open backup, to which several recordings can be added concurrently.
 pub struct Backup<'a> {
     catalog: &'a Catalog,
     archive: &'a Archive,
@@ -36,11 +39,10 @@ pub struct Backup<'a> {
     runs: Runs,
     /// The copies that the backup had when it was opened, sorted by recording.
     copies: Vec<RecordingCopy>,
-    /// Packs in the backup that passed the checks.
-    packs: LruCache<Hash, PackPart>,
+    packs: Packs,
     /// The damage of each recording that has not been repaired: the first fault of its entry or log, and of each
     /// object with its packs.
-    damage: HashMap<RecordingId, Vec<String>>,
+    damage: Mutex<HashMap<RecordingId, Vec<String>>>,
 }
 
 /// The backup's copy of a recording.
@@ -125,7 +127,15 @@ impl<'a> Backup<'a> {
                 summary: summaries.remove(&listed.recording),
             }));
         }
-        Ok(Backup { catalog, archive, lock, runs, copies, packs, damage })
+        Ok(Backup {
+            catalog,
+            archive,
+            lock,
+            runs,
+            copies,
+            packs: Packs::new(packs),
+            damage: Mutex::new(damage),
+        })
     }
 
     fn copy(&self, id: RecordingId) -> Option<&RecordingCopy> {
@@ -134,7 +144,8 @@ impl<'a> Backup<'a> {
 
     /// Returns whether the backup has an intact copy that matches this row.
     pub fn has(&self, row: &v1::RecordingRow) -> bool {
-        let id = RecordingId::from_slice(&row.recording).ok().filter(|id| !self.damage.contains_key(id));
+        let id =
+            RecordingId::from_slice(&row.recording).ok().filter(|id| !self.damage.lock().contains_key(id));
         id.and_then(|id| self.copy(id)?.summary).is_some_and(|summary| summary.revision == revision_of(row))
     }
 
@@ -156,7 +167,7 @@ impl<'a> Backup<'a> {
     }
 
     /// Backs up a recording that has ended, at most once. All its blocks must be in packs. After an error the previous copy remains.
-    pub async fn add(&mut self, row: &v1::RecordingRow) -> Result<BackupResult> {
+    pub async fn add(&self, row: &v1::RecordingRow) -> Result<BackupResult> {
         let store = &self.catalog.store;
         let id = RecordingId::from_slice(&row.recording)?;
         let mut is_current = self.has(row);
@@ -206,19 +217,7 @@ impl<'a> Backup<'a> {
         ensure!(!was_resumed(listed, row), "its recorder has resumed it");
         let source = Source { store, id, copies: &[] };
         let bucket = &self.archive.bucket;
-        let mut bytes = 0;
-        let mut parts = vec![];
-        let mut missing = vec![];
-        for pack in store.packs(id).await?.0 {
-            match self.packs.get(&Hash::from_slice(&pack.pack)?) {
-                Some(part) => parts.push(part.clone()),
-                None => missing.push(pack),
-            }
-        }
-        for written in source.copy_packs(bucket, missing).await? {
-            bytes += u64::from(written.bytes);
-            parts.push(to_pack_part(&written)?);
-        }
+        let (parts, mut bytes) = self.packs.find_or_copy(&source, bucket).await?;
         let log = match previous.filter(|(entry, summary)| summary.has_intact_log && entry.has_log_of(row)) {
             Some((entry, _)) => entry.log,
             None => {
@@ -231,10 +230,7 @@ impl<'a> Backup<'a> {
         let generation = self.copy(id).map_or(0, |copy| copy.listed.generation) + 1;
         self.lock.ensure_held().await?;
         bucket.create_sealed(&own_entry(self.archive, id, generation).into(), &entry.encode()).await?;
-        for part in entry.packs {
-            self.packs.put(part.pack, part);
-        }
-        let faults = self.damage.remove(&id).unwrap_or_default();
+        let faults = self.damage.lock().remove(&id).unwrap_or_default();
         for fault in &faults {
             tracing::warn!(recording = %id, "repaired damage in the backup {}: {fault}", self.archive.settings.url);
         }
@@ -247,8 +243,8 @@ impl<'a> Backup<'a> {
     }
 
     /// Describes the damage of a recording's copy, if it is damaged and has not been repaired.
-    pub fn damage(&self, id: RecordingId) -> Option<&str> {
-        self.damage.get(&id)?.first().map(String::as_str)
+    pub fn damage(&self, id: RecordingId) -> Option<String> {
+        self.damage.lock().get(&id)?.first().cloned()
     }
 
     /// Deletes replaced entries, the deleted recordings that are no longer kept, and their data.

@@ -15,6 +15,7 @@ use heddle_proto::trash::TrashMark;
 use heddle_proto::{RecordingId, v1};
 use heddle_store::placement::placement;
 use serde::{Deserialize, Serialize};
+use std::time::Instant;
 
 /// The key prefix of the coordinator notes that hold a [`Period`].
 const RUN_NOTES: &str = "archive/backup-run/";
@@ -29,6 +30,10 @@ struct Period {
 }
 
 impl Period {
+    fn contains(self, unix_ms: u64) -> bool {
+        (self.from_unix_ms..=self.to_unix_ms).contains(&unix_ms)
+    }
+
     fn key(self) -> String {
         format!("{RUN_NOTES}{}", self.from_unix_ms)
     }
@@ -37,7 +42,9 @@ impl Period {
 /// The backup runs that the cluster remembers.
 pub(crate) struct Runs {
     earlier: Vec<Period>,
-    current: Option<Period>,
+    started_unix_ms: u64,
+    /// The current run's period, and the moment just before it was last sent to the cluster.
+    current: tokio::sync::Mutex<Option<(Period, Instant)>>,
     recovery: Option<Recovery>,
 }
 
@@ -45,7 +52,12 @@ impl Runs {
     pub(crate) async fn read(catalog: &Catalog) -> Result<Runs> {
         let notes = catalog.notes(RUN_NOTES).await?;
         let earlier = notes.iter().filter_map(|note| serde_json::from_slice(&note.value).ok()).collect();
-        Ok(Runs { earlier, current: None, recovery: catalog.recovery().await? })
+        Ok(Runs {
+            earlier,
+            started_unix_ms: unix_ms(),
+            current: Default::default(),
+            recovery: catalog.recovery().await?,
+        })
     }
 
     /// Like [`Runs::read`], but for a run that starts. The cluster's first run is noted even if it writes no entry.
@@ -53,6 +65,7 @@ impl Runs {
         let mut runs = Runs::read(catalog).await?;
         if runs.earlier.is_empty() {
             runs.extend(catalog, unix_ms()).await;
+            runs.earlier.extend(runs.current.get_mut().map(|(period, _)| period));
         }
         if let Err(error) = runs.merge_old_notes(catalog).await {
             tracing::debug!("cannot merge the cluster's notes of old backups: {error:#}");
@@ -69,12 +82,24 @@ impl Runs {
         Ok(())
     }
 
-    /// Notes that the current run is about to write an entry with this time.
-    pub(crate) async fn extend(&mut self, catalog: &Catalog, at_unix_ms: u64) {
-        let continued = self.current.filter(|period| period.to_unix_ms <= at_unix_ms);
-        let from_unix_ms = continued.map_or(at_unix_ms, |period| period.from_unix_ms);
-        let period = Period { from_unix_ms, to_unix_ms: at_unix_ms };
-        self.current = Some(period);
+    /// Notes that the current run is about to write an entry with this time. Concurrent calls share one write.
+    pub(crate) async fn extend(&self, catalog: &Catalog, at_unix_ms: u64) {
+        let called = Instant::now();
+        let mut current = self.current.lock().await;
+        // The note must be newer than the labels that the caller has read, so that a rollback loses it with them.
+        if current.is_some_and(|(period, sent)| sent > called && period.contains(at_unix_ms)) {
+            return;
+        }
+        let sent = Instant::now();
+        let to_unix_ms = unix_ms().max(at_unix_ms);
+        let first = Period { from_unix_ms: self.started_unix_ms, to_unix_ms: self.started_unix_ms };
+        let last = current.map_or(first, |(period, _)| period);
+        let is_clock_set_back = at_unix_ms < last.from_unix_ms || to_unix_ms < last.to_unix_ms;
+        let period = Period {
+            from_unix_ms: if is_clock_set_back { at_unix_ms } else { last.from_unix_ms },
+            to_unix_ms,
+        };
+        *current = Some((period, sent));
         // A backup must work while the store is full. The next run writes the entry again.
         if let Err(error) = catalog.set_note(&period.key(), &period).await {
             tracing::debug!("cannot record the backup's progress in the cluster: {error:#}");
@@ -91,9 +116,8 @@ impl Runs {
         {
             return false;
         }
-        let periods = || self.earlier.iter().chain(&self.current);
-        periods().all(|period| at < period.from_unix_ms)
-            || periods().any(|period| (period.from_unix_ms..=period.to_unix_ms).contains(&at))
+        self.earlier.iter().all(|period| at < period.from_unix_ms)
+            || self.earlier.iter().any(|period| period.contains(at))
     }
 }
 

@@ -84,7 +84,7 @@ async fn resumed_recording_is_whole_and_keeps_no_verdict_of_its_prefix() {
     let copy = destination::open(&catalog, Bucket::open(&url).unwrap(), &url, BackupMode::Attended, |_| {})
         .await
         .unwrap();
-    let mut backup = Backup::open(&catalog, &copy, false).await.unwrap();
+    let backup = Backup::open(&catalog, &copy, false).await.unwrap();
     let listed = store.get(id).await.unwrap();
     store.resume(id, b"writer").await.unwrap();
     // A restore would take the copy of an open recording for a complete one.
