@@ -25,6 +25,15 @@ pub(super) struct Executed {
 }
 
 impl Worker {
+    /// Fails if this node would replay the recording on a substitute, whose match is no verification.
+    pub(super) async fn ensure_own_emulator(&self, recording: &Recording) -> Result<()> {
+        if recording.manifest.qemu().is_some() {
+            let own = self.context.qemu_build(&recording.manifest.build).await;
+            own.context("only a recording's own emulator can verify it")?;
+        }
+        Ok(())
+    }
+
     /// Runs a task to completion.
     pub(super) async fn execute(&self, task: &v1::Task, control: Control) -> Result<Executed> {
         check_roles(&task.roles)?;
@@ -39,9 +48,8 @@ impl Worker {
                 }
                 // A match on the committed part of the log would mark the whole recording as verified.
                 ensure!(recording.row.state != RecordingState::Recording, "the recording has not ended yet");
-                if recording.manifest.qemu().is_some() && verification::recording_of(&task.job).is_some() {
-                    let own = self.context.qemu_build(&recording.manifest.build).await;
-                    own.context("only a recording's own emulator can verify it")?;
+                if verification::recording_of(&task.job).is_some() {
+                    self.ensure_own_emulator(&recording).await?;
                 }
                 let span = span_request(task)?;
                 let is_own_build = task.build.is_empty() || task.build == recording.manifest.build;

@@ -30,6 +30,7 @@ impl Worker {
         loop {
             ensure!(!control.cancel.load(Ordering::Relaxed), "the task was cancelled");
             let recording = Recording::open(&self.context, id).await?;
+            self.ensure_own_emulator(&recording).await?;
             let demand = MemoryDemand::for_replay(&recording.manifest);
             if recording.row.state != RecordingState::Recording {
                 let _memory = self.memory.reserve(demand).await?;
