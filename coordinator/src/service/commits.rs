@@ -40,10 +40,6 @@ enum Row {
 }
 
 impl Row {
-    fn of_job(job: Job) -> (String, Row) {
-        (format!("job/{}", job.id), Row::Job(Box::new(job)))
-    }
-
     fn encode(self, key: String, job_rows: &mut JobRows) -> Vec<Write> {
         let value = match self {
             Row::Job(job) => return job_rows.encode(*job),
@@ -80,6 +76,7 @@ pub(super) struct Commits {
     write_error: Arc<watch::Sender<Option<String>>>,
     stop: StopSignal,
     note_summary: Arc<Mutex<NoteSummary>>,
+    job_rows: Arc<Mutex<JobRows>>,
 }
 
 impl Commits {
@@ -93,6 +90,7 @@ impl Commits {
             write_error: Arc::new(watch::channel(None).0),
             stop,
             note_summary: Arc::default(),
+            job_rows: Arc::default(),
         };
         tokio::spawn(commits.clone().write());
         commits
@@ -114,7 +112,7 @@ impl Commits {
     pub(super) fn add(&self, changes: Changes) -> u64 {
         let is_urgent =
             !changes.jobs.is_empty() || !changes.batches.is_empty() || !changes.hunting.is_empty();
-        let jobs = changes.jobs.into_iter().map(Row::of_job);
+        let jobs = changes.jobs.into_iter().map(|job| (format!("job/{}", job.id), Row::Job(Box::new(job))));
         let results = changes.results.into_iter().map(|(key, jobs)| (key, Row::Results(jobs)));
         let batches = changes.batches.into_iter().map(|row| {
             let id = row.plan.as_ref().map(|plan| plan.id.as_str()).unwrap_or_default();
@@ -133,9 +131,9 @@ impl Commits {
         self.enqueue(jobs.chain(results).chain(batches).chain(judged).chain(hunting), is_urgent)
     }
 
-    /// Queues the jobs that a previous coordinator has stored in parts, and the deletion of those parts.
-    pub(super) fn consolidate(&self, jobs: Vec<Job>, parts: impl Iterator<Item = String>) {
-        self.enqueue(jobs.into_iter().map(Row::of_job).chain(parts.map(|key| (key, Row::Deleted))), true);
+    /// Returns the stored state of the jobs, into which a new coordinator loads their rows.
+    pub(super) fn job_rows(&self) -> &Mutex<JobRows> {
+        &self.job_rows
     }
 
     /// Queues rows that are already encoded, and returns their commit group.
@@ -190,7 +188,6 @@ impl Commits {
     }
 
     async fn write(self) {
-        let mut job_rows = JobRows::default();
         loop {
             self.wake.notified().await;
             loop {
@@ -206,7 +203,8 @@ impl Commits {
                     pending.is_urgent = false;
                     (std::mem::take(&mut pending.rows), pending.group)
                 };
-                let writes = rows.into_iter().flat_map(|(key, row)| row.encode(key, &mut job_rows));
+                let writes =
+                    rows.into_iter().flat_map(|(key, row)| row.encode(key, &mut self.job_rows.lock()));
                 if !self.write_group(writes).await {
                     return;
                 }

@@ -5,7 +5,7 @@ mod hunts;
 use super::commits::Commits;
 use super::findings::Findings;
 use super::idle_nodes::IdleNodes;
-use super::job_rows::{self, CHANGES};
+use super::job_rows::CHANGES;
 use super::jobs::Jobs;
 use super::planner::Planner;
 use super::stop::StopSignal;
@@ -104,18 +104,18 @@ impl Dispatcher {
 
     async fn take_over_jobs(&self) -> Result<()> {
         let changes = self.store.meta_scan(CHANGES).await.context("cannot read the jobs")?;
-        let mut changed = vec![];
         let mut pages = self.store.meta_pages("job/");
         while let Some(rows) = pages.next_page().await.context("cannot read the jobs")? {
             for row in &rows {
-                let (job, is_changed) = job_rows::decode(row, &changes)?;
+                let job = self.commits.job_rows().lock().load(row, &changes)?;
                 if job.state == JobState::Running {
-                    changed.extend(is_changed.then(|| job.clone()));
                     self.scheduler.lock().take_over([job], self.jobs.now());
                 }
             }
         }
-        self.commits.consolidate(changed, changes.into_iter().map(|row| row.key));
+        let mut obsolete = Vec::from_iter(changes.into_iter().map(|row| row.key));
+        obsolete.retain(|key| self.commits.job_rows().lock().is_obsolete(key));
+        self.commits.delete(obsolete.into_iter());
         Ok(())
     }
 

@@ -14,8 +14,7 @@ use heddle_proto::{Hash, v1};
 use serde::Serialize;
 use std::collections::HashMap;
 
-/// The key prefix of the changes. It sorts after [`JOB`], so a group of writes deletes them only after it has stored the
-/// job's row that replaces them.
+/// The key prefix of the changes.
 pub(super) const CHANGES: &str = "task-changes/";
 /// The number of tasks up to which a job is always written whole.
 const WHOLE_TASKS_MAX: usize = 8;
@@ -40,13 +39,48 @@ struct Stored {
 }
 
 impl JobRows {
+    /// Parses a job's row and applies those of `changes` that belong to it, which must be sorted by key. Later writes
+    /// continue from there.
+    pub(super) fn load(&mut self, row: &v1::MetaRow, changes: &[v1::MetaRow]) -> Result<Job> {
+        let context = |row: &v1::MetaRow| format!("cannot parse row {}", row.key);
+        let mut job: Job = serde_json::from_slice(&row.value).with_context(|| context(row))?;
+        let prefix = changes_prefix(&job.id, &row.value);
+        let own = &changes[changes.partition_point(|change| change.key < prefix)..];
+        let own = &own[..own.partition_point(|change| change.key.starts_with(&prefix))];
+        let mut tasks = std::mem::take(&mut job.tasks);
+        for change in own {
+            let changed: Vec<(usize, Task)> =
+                serde_json::from_slice(&change.value).with_context(|| context(change))?;
+            for (index, task) in changed {
+                ensure!(index <= tasks.len(), "{}: the job has no task {index}", context(change));
+                match tasks.get_mut(index) {
+                    Some(old) => *old = task,
+                    None => tasks.push(task),
+                }
+            }
+        }
+        if !own.is_empty() {
+            let stored = Stored { header: to_json(&job), tasks: tasks.clone(), prefix, changes: own.len() };
+            self.stored.insert(job.id.clone(), stored);
+        }
+        Ok(Job { tasks, ..job })
+    }
+
+    /// Returns whether a change belongs to none of the loaded jobs, because its job's row has been replaced.
+    pub(super) fn is_obsolete(&self, key: &str) -> bool {
+        let id = key[CHANGES.len()..].split('/').next().unwrap_or_default();
+        self.stored.get(id).is_none_or(|stored| !key.starts_with(&stored.prefix))
+    }
+
     /// Returns the writes that store a job. The caller must perform them all, in this order.
     pub(super) fn encode(&mut self, mut job: Job) -> Vec<Write> {
         // The next coordinator renews all leases, so a renewal is not a change.
         job.extend_leases(0);
         let tasks = std::mem::take(&mut job.tasks);
         let header = to_json(&job);
-        if let Some(stored) = self.stored.get_mut(&job.id).filter(|stored| stored.can_change_to(&header, &tasks)) {
+        if let Some(stored) =
+            self.stored.get_mut(&job.id).filter(|stored| stored.can_change_to(&header, &tasks))
+        {
             return Vec::from_iter(stored.change_to(tasks));
         }
         job.tasks = tasks;
@@ -83,27 +117,6 @@ impl Stored {
         self.tasks = tasks;
         write
     }
-}
-
-/// Parses a job's row, and applies those of `changes` that belong to it. `changes` must be sorted by key. Also returns
-/// whether any change applied.
-pub(super) fn decode(row: &v1::MetaRow, changes: &[v1::MetaRow]) -> Result<(Job, bool)> {
-    let context = |row: &v1::MetaRow| format!("cannot parse row {}", row.key);
-    let mut job: Job = serde_json::from_slice(&row.value).with_context(|| context(row))?;
-    let prefix = changes_prefix(&job.id, &row.value);
-    let own = &changes[changes.partition_point(|change| change.key < prefix)..];
-    let own = &own[..own.partition_point(|change| change.key.starts_with(&prefix))];
-    for change in own {
-        let tasks: Vec<(usize, Task)> = serde_json::from_slice(&change.value).with_context(|| context(change))?;
-        for (index, task) in tasks {
-            ensure!(index <= job.tasks.len(), "{}: the job has no task {index}", context(change));
-            match job.tasks.get_mut(index) {
-                Some(old) => *old = task,
-                None => job.tasks.push(task),
-            }
-        }
-    }
-    Ok((job, !own.is_empty()))
 }
 
 fn changes_prefix(id: &str, row: &[u8]) -> String {
@@ -144,10 +157,16 @@ mod tests {
             };
         }
 
-        fn job(&self) -> Vec<u8> {
-            let row = |(key, value): (&String, &Vec<u8>)| v1::MetaRow { key: key.clone(), value: value.clone().into() };
-            let rows = Vec::from_iter(self.0.iter().map(row));
-            to_json(&decode(&rows[0], &rows[1..]).unwrap().0)
+        /// Loads the job as a new coordinator does.
+        fn load(&self) -> (JobRows, Vec<u8>) {
+            let row = |(key, value): (&String, &Vec<u8>)| v1::MetaRow {
+                key: key.clone(),
+                value: value.clone().into(),
+            };
+            let stored = Vec::from_iter(self.0.iter().map(row));
+            let mut rows = JobRows::default();
+            let job = rows.load(&stored[0], &stored[1..]).unwrap();
+            (rows, to_json(&job))
         }
     }
 
@@ -157,7 +176,11 @@ mod tests {
         let mut job = job(256);
         let mut bytes = 0;
         let mut store = |job: &Job| {
-            bytes += rows.encode(job.clone()).iter().map(|(_, value)| value.iter().flatten().count()).sum::<usize>();
+            bytes += rows
+                .encode(job.clone())
+                .iter()
+                .map(|(_, value)| value.iter().flatten().count())
+                .sum::<usize>();
         };
         store(&job);
         for index in 0..job.tasks.len() {
@@ -188,12 +211,13 @@ mod tests {
                     0 => job.snapshots += 1,
                     1 => job.tasks.truncate(index + 1),
                     2..10 => job.tasks.push(task()),
-                    10..20 => {}
+                    10..15 => {}
+                    15..20 if !store.0.is_empty() => rows = store.load().0,
                     _ => job.tasks[index].attempt += 1,
                 }
                 for write in rows.encode(job.clone()) {
                     store.write(write);
-                    assert_eq!(store.job(), to_json(&job), "seed {seed}");
+                    assert_eq!(store.load().1, to_json(&job), "seed {seed}");
                 }
                 assert!(store.0.len() <= 1 + CHANGES_PER_TASK_MAX * job.tasks.len(), "seed {seed}");
             }
@@ -213,9 +237,11 @@ mod tests {
             job.tasks[0].attempt = attempt;
             rows.encode(job.clone()).into_iter().for_each(|write| store.write(write));
         }
-        assert_eq!(store.0.len(), 2);
+        let change = store.0.keys().nth(1).unwrap().clone();
+        assert!(!store.load().0.is_obsolete(&change));
         job.tasks[0].attempt = 5;
         store.write(("job/j".into(), Some(to_json(&job))));
-        assert_eq!(store.job(), to_json(&job));
+        assert_eq!(store.load().1, to_json(&job));
+        assert!(store.load().0.is_obsolete(&change));
     }
 }

@@ -139,6 +139,40 @@ async fn kill_node_and_coordinator(p: &mut Processes, request: &v1::SubmitReques
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn spans_of_a_large_job_are_stored_apart_and_survive_the_coordinator() {
+    let mut p = Processes::interpreting(1, 800).await;
+    p.heddle(&RECORD).await.expect(0);
+    let recording = p.row(NAME).await.unwrap().recording;
+    let request = v1::SubmitRequest {
+        id: "j".into(),
+        kind: "replay".into(),
+        recording,
+        spans: 10,
+        ..Default::default()
+    };
+    let mut coordinator = p.client.coordinator.clone();
+    until("the job to be accepted", async || coordinator.submit(request.clone()).await.ok()).await;
+    let mut done = async || {
+        let request = v1::JobsRequest { id: "j".into(), ..Default::default() };
+        let tasks = coordinator.jobs(request).await.ok()?.into_inner().jobs.pop()?.tasks;
+        Some(Vec::from_iter(tasks.into_iter().filter(|task| task.state == "done")))
+    };
+    until("a span to end", async || done().await.filter(|done| !done.is_empty())).await;
+    p.cluster.kill("node-1").await.unwrap();
+    let before = done().await.unwrap();
+    let row = p.client.store.meta_scan("job/j").await.unwrap().remove(0).value;
+    assert!(!String::from_utf8_lossy(&row).contains("done"), "the job's row was written again");
+
+    p.cluster.kill("coordinator").await.unwrap();
+    p.cluster.start_component("coordinator").unwrap();
+    assert_eq!(until("the next coordinator", &mut done).await[..before.len()], before);
+    p.cluster.start_component("node-1").unwrap();
+    p.heddle(&["wait", "j"]).await.expect(0);
+    assert_eq!(p.client.store.meta_scan("task-changes/").await.unwrap(), []);
+    p.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn job_survives_loss_of_coordinator_and_node() {
     let mut p = Processes::interpreting(2, 800).await;
     let done = p.heddle(&RECORD).await.expect(0).json();
