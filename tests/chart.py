@@ -83,6 +83,13 @@ class Chart(unittest.TestCase):
         limited = plain({"node": {"resources": {"limits": {"ephemeral-storage": "5Gi"}}}})["Deployment/node"]
         self.assertIn({"name": "HEDDLE_BLOCK_CACHE_SIZE", "value": "0"}, container(limited)["env"])
 
+    def test_work_waits_only_for_nodes_that_scale_from_zero(self):
+        for enabled, minimum, waits in [(True, 0, True), (True, 1, False), (False, 0, False)]:
+            objects = plain({"node": {"autoscaling": {"enabled": enabled, "minReplicas": minimum}}})
+            self.assertEqual("--wait-for-nodes=15m" in container(objects["Deployment/coordinator"])["args"], waits)
+            if enabled:
+                self.assertEqual(objects["HorizontalPodAutoscaler/node"]["spec"]["minReplicas"], minimum)
+
     def test_hook_sets_the_archive_and_applies_the_policies(self):
         arguments = pod(self.full["Job/configure"])["initContainers"][0]["args"]
         self.assertEqual(arguments[1:], ["archive", "set", "s3://recordings/a", "--quota=2T", "--rate-limit=0"])

@@ -4,6 +4,7 @@
 //! The cost of leasing a task or handling its result does not grow with the number of finished jobs, waiting
 //! tasks or idle nodes.
 
+mod absent_nodes;
 mod leasing;
 mod queue;
 mod results;
@@ -14,6 +15,7 @@ use crate::work::job::{
 };
 use crate::work::summary::Summary;
 use crate::work::{hunt, plan, replay};
+use absent_nodes::NodeWait;
 use heddle_proto::qemu::{BROUGHT, BUILD_PREFIX, MISSING_BUILD_REMEDY, closest_build};
 use heddle_proto::report::{CANCELLED, Conclusion, JobResult, Judgement, LastReplay};
 use heddle_proto::verdict::TaskResult;
@@ -129,6 +131,7 @@ pub struct Scheduler {
     held_until: HashMap<String, u64>,
     /// The time of the last check for expired leases.
     expired_unix_ms: u64,
+    node_wait: NodeWait,
 }
 
 /// The result of [`Scheduler::tasks`].
@@ -367,6 +370,9 @@ impl Scheduler {
         if !self.has_nodes() {
             return format!("no node offers build {against}, because no node is running; start a node");
         }
+        if self.can_run(build, against) {
+            return format!("no node offers build {against}, because those that did have stopped responding");
+        }
         let [own, candidate] = self.needed_builds(build, against);
         let builds = match (self.is_offered(&[own]), self.is_offered(&[candidate])) {
             (_, false) if against.split_once("+flip").is_some_and(|(base, _)| self.is_offered(&[base])) => {
@@ -498,6 +504,7 @@ impl Scheduler {
             let required = RequiredBuilds { build: build.into(), against: against.into() };
             self.queue.insert(&queue_key, required, rank_by(instructions), Unit::Entry(number), instructions);
         }
+        self.check_later(&id);
         self.changed_batches.insert(id.clone());
         self.batches.insert(id.clone(), batch);
         for (number, job) in planned {
@@ -507,6 +514,9 @@ impl Scheduler {
 
     /// Adds a job and queues its tasks. A batch runs its longest jobs first, and single jobs run in submission order.
     fn put(&mut self, mut job: Job, entry: Option<BatchEntry>) {
+        if entry.is_none() {
+            self.check_later(&job.id);
+        }
         self.jobs_started += 1;
         job.rank = match entry {
             Some(_) => rank_by(job.tasks.iter().map(|task| task.span.instructions).sum()),

@@ -95,6 +95,8 @@ pub struct CoordinatorConfig {
     /// The DNS name for which a node's certificate must be valid if the node advertises an IP address. With `None`,
     /// the certificate must be valid for that address.
     pub node_tls_name: Option<String>,
+    /// The time for which work waits while no node is ready. If it is zero, such work fails at once.
+    pub node_wait: Duration,
 }
 
 /// The retention policy for the results of jobs.
@@ -195,7 +197,8 @@ impl Coordinator {
             let beating = async move { stop.raise(leadership.run().await) };
             heartbeat = Some(tokio::spawn(beating).abort_handle());
         }
-        let scheduler = Arc::new(Mutex::new(Scheduler::new(config.lease_ms).with_epoch(epoch)));
+        let scheduler = Scheduler::new(config.lease_ms).with_epoch(epoch);
+        let scheduler = Arc::new(Mutex::new(scheduler.with_node_wait(config.node_wait.as_millis() as u64)));
         let commits = Commits::new(store.clone(), epoch, stop.clone());
         let jobs = Arc::new(Jobs::new(store.clone(), commits.clone(), scheduler.clone(), config.lease_ms));
         let planner = Arc::new(Planner::new(store.clone(), jobs.clone()));

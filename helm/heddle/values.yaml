@@ -56,6 +56,7 @@ backup:
 
 # A list of policies (see docs/policies.md). A hook applies them with `heddle policy apply --prune`. For example:
 #   - {name: nightly, selector: suite=nightly, every: 1h, archiveAfter: 7d, deleteAfter: 2y, compact: true}
+#   - {name: disks, every: 1h, maxDisk: 70%}
 #   - {name: audit, every: 1d, verify: true, audit: 1%}
 # With --reuse-values, remove the last policy with --set-json policies=[], because null keeps the saved list.
 policies: []
@@ -189,9 +190,10 @@ node:
   # prometheus-adapter.
   autoscaling:
     enabled: false
-    minReplicas: 1
+    minReplicas: 1          # 0 needs the feature gate HPAScaleToZero
     maxReplicas: 10
     tasksPerNode: 4         # the target number of waiting and running tasks for each node
+    startTimeout: 15m       # with minReplicas 0, the time for which work waits for the first node
 
 # The Job NAME-configure, which sets the archive and applies the policies after each installation, upgrade and
 # rollback. Helm waits for it even without --wait.

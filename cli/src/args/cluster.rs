@@ -211,6 +211,12 @@ pub enum Serve {
         /// The results of policies are counted separately, so they never displace users' results.
         #[arg(long, default_value_t = Retention::default().results, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(100..))]
         keep_results: u64,
+        /// While no node is running, queue work for up to this long instead of failing it, such as 15m.
+        ///
+        /// Use this if an autoscaler starts the nodes when the queue grows. Work that the new nodes cannot run fails
+        /// after one lease period. Queries never wait.
+        #[arg(long, env = "HEDDLE_WAIT_FOR_NODES", value_name = "DURATION", value_parser = super::values::nonzero_seconds)]
+        wait_for_nodes: Option<u32>,
         /// Pause every policy before any of them runs. Use this after restoring the replicas from an older copy.
         ///
         /// The policies stay paused until `heddle policy resume`. The option applies each time this coordinator

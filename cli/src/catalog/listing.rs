@@ -331,12 +331,21 @@ pub async fn batches(cluster: &Cluster) -> Result<Vec<BatchView>> {
 
 /// Returns all nodes that the coordinator knows.
 pub async fn nodes(cluster: &Cluster) -> Result<Vec<NodeView>> {
-    let reply = cluster
-        .call(|mut client| async move {
-            client.nodes(v1::NodesRequest {}).await.map_err(ClientError::Coordinator)
-        })
-        .await?;
-    Ok(reply.into_inner().nodes.into_iter().map(NodeView::from).collect())
+    Ok(request_nodes(cluster).await?.into_inner().nodes.into_iter().map(NodeView::from).collect())
+}
+
+/// Returns whether the cluster has no node, and its coordinator does not wait for one.
+pub async fn lacks_nodes(cluster: &Cluster) -> Result<bool> {
+    let reply = request_nodes(cluster).await?;
+    Ok(reply.get_ref().nodes.is_empty()
+        && !reply.metadata().contains_key(heddle_coordinator_client::WAITS_FOR_NODES_KEY))
+}
+
+async fn request_nodes(cluster: &Cluster) -> Result<tonic::Response<v1::NodesReply>> {
+    let reply = cluster.call(|mut client| async move {
+        client.nodes(v1::NodesRequest {}).await.map_err(ClientError::Coordinator)
+    });
+    Ok(reply.await?)
 }
 
 /// Returns the store's replicas.

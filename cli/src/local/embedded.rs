@@ -115,6 +115,7 @@ impl Embedded {
             address: None,
             retention: Retention::default(),
             node_tls_name: None,
+            node_wait: Duration::ZERO,
         })
         .await?;
         let slots = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);

@@ -74,6 +74,7 @@ pub async fn run(command: args::Serve) -> Result<()> {
             public_url,
             keep_days,
             keep_results,
+            wait_for_nodes,
             pause_policies,
             access: door,
             with_parent,
@@ -92,7 +93,9 @@ pub async fn run(command: args::Serve) -> Result<()> {
                 }
             };
             check_urls(&address)?;
-            let config = CoordinatorConfig { name, replicas, lease_ms, address, retention, node_tls_name };
+            let node_wait = std::time::Duration::from_secs(wait_for_nodes.unwrap_or(0).into());
+            let config =
+                CoordinatorConfig { name, replicas, lease_ms, address, retention, node_tls_name, node_wait };
             coordinator::run(
                 config,
                 coordinator::Options { listen, forward, public_url, pause_policies, with_parent },

@@ -35,9 +35,7 @@ pub async fn verify(
     let mut verdicts = vec![];
     let verifying = async {
         // A job would wait minutes for a node to appear. Recording itself needs no node, so a cluster may have none.
-        if !runs.is_empty()
-            && crate::catalog::listing::nodes(cluster).await.is_ok_and(|nodes| nodes.is_empty())
-        {
+        if !runs.is_empty() && crate::catalog::listing::lacks_nodes(cluster).await.unwrap_or(false) {
             verdicts.resize(
                 runs.len(),
                 Verified::failed(&anyhow!("the cluster has no worker node to replay it")),

@@ -37,6 +37,9 @@ use std::time::Duration;
 /// A gRPC connection to the coordinator.
 pub type Connection = CoordinatorClient<Channel>;
 
+/// The metadata key that a `Nodes` reply has while no node is ready and new work waits for one.
+pub const WAITS_FOR_NODES_KEY: &str = "heddle-waits-for-nodes";
+
 /// How long the client retries after a transient error. A standby coordinator takes over well within this time.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -232,6 +232,7 @@ impl Scheduler {
             *self.slots.entry(node.known_builds()).or_default() += u64::from(node.slots);
         }
         self.held_until.retain(|_, until| now < *until);
+        self.end_waits(now);
         let mut gone = vec![];
         let mut touched = BTreeSet::new();
         let is_idle = self.queue.count() == 0;

@@ -18,17 +18,21 @@ impl Scheduler {
         let mut errors: HashMap<RequiredBuilds, String> = HashMap::new();
         for number in numbers {
             self.start_entry(BatchEntry { batch: id.into(), number });
-            let id = batch::job_id(id, number);
-            let Some(required) = self.jobs.get(&id).map(Job::required) else { continue };
-            let explain =
-                |required: &RequiredBuilds| self.explain_unoffered(&required.build, &required.against);
-            let error = errors.entry(required).or_insert_with_key(explain).clone();
-            let Some(job) = self.jobs.get_mut(&id) else { continue };
-            job.result = JobResult::Failed { error, incompatible: true };
-            job.outcome = JobOutcome::Error.into();
-            Self::end(job, JobState::Failed);
-            self.settle(&id);
+            self.refuse_job(&batch::job_id(id, number), &mut errors);
         }
+    }
+
+    /// Fails a job unless it has ended, because no node offers its builds. `errors` caches the explanations.
+    pub(super) fn refuse_job(&mut self, id: &str, errors: &mut HashMap<RequiredBuilds, String>) {
+        let running = self.jobs.get(id).filter(|job| job.state == JobState::Running);
+        let Some(required) = running.map(Job::required) else { return };
+        let explain = |required: &RequiredBuilds| self.explain_unoffered(&required.build, &required.against);
+        let error = errors.entry(required).or_insert_with_key(explain).clone();
+        let Some(job) = self.jobs.get_mut(id) else { return };
+        job.result = JobResult::Failed { error, incompatible: true };
+        job.outcome = JobOutcome::Error.into();
+        Self::end(job, JobState::Failed);
+        self.settle(id);
     }
 
     /// Cancels the running jobs that match a predicate, and returns their number. Nodes learn of the

@@ -1,5 +1,6 @@
 //! Tests of leases, retries, conflicting results and the end of batches.
 
+mod absent_nodes;
 mod verdicts;
 
 use super::*;

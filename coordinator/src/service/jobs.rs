@@ -97,6 +97,11 @@ impl Jobs {
         self.started.elapsed() < Duration::from_millis(self.lease_ms)
     }
 
+    /// Returns whether new work waits for a node, instead of failing because none is ready.
+    pub(super) fn waits_for_nodes(&self) -> bool {
+        self.scheduler().waits_for_nodes(self.now())
+    }
+
     /// Returns a running or finished job, from memory or else from the store.
     pub(super) async fn job(&self, id: &str) -> Result<Option<Job>, Status> {
         if let Some(job) = self.read_durable(|scheduler| scheduler.jobs().get(id).cloned()).await? {

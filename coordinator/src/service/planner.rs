@@ -39,7 +39,8 @@ impl Planner {
         Planner { store, jobs, build_finder: OnceLock::new() }
     }
 
-    /// Plans a single job. An empty `against` selects the build that made the recording. Fails if no node can run the job.
+    /// Plans a single job. An empty `against` selects the build that made the recording. Fails if no node can run the job,
+    /// unless work waits for nodes.
     pub(super) async fn plan_job(
         &self,
         caller: &Caller,
@@ -55,7 +56,9 @@ impl Planner {
         let is_own = against == manifest.build && !submission.spec.has_overrides();
         let limits = Limits::SINGLE_JOB.serial_if(is_own && is_serial(&self.store, &row, &manifest).await?);
         let tasks = plan::tasks(&submission.spec, &row, &manifest, limits).map_err(invalid)?;
-        self.ensure_offered(&manifest.build, &against).await?;
+        if !self.jobs.waits_for_nodes() || is_faulty_qemu(&against) {
+            self.ensure_offered(&manifest.build, &against).await?;
+        }
         let target = Target { recording, files: files_key(&manifest), build: manifest.build, against };
         Ok(Job::new(id, submission, target, tasks, unix_ms()).planned_for(&row))
     }

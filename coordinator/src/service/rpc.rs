@@ -295,7 +295,11 @@ impl Service for Coordinator {
     }
 
     async fn nodes(&self, _: Request<v1::NodesRequest>) -> Result<Response<v1::NodesReply>, Status> {
-        Ok(Response::new(v1::NodesReply { nodes: self.jobs.node_rows() }))
+        let mut response = Response::new(v1::NodesReply { nodes: self.jobs.node_rows() });
+        if self.jobs.waits_for_nodes() {
+            response.metadata_mut().insert(heddle_coordinator_client::WAITS_FOR_NODES_KEY, 1.into());
+        }
+        Ok(response)
     }
 
     async fn recording(

@@ -146,16 +146,8 @@ impl Submitter {
         }
         let files = files_key(&manifest);
         let build = manifest.build;
-        self.planner.ensure_offered(&build, &build).await?;
-        if !self.jobs.scheduler().is_offered(&[&build]) {
-            return Err(Status::unimplemented(format!(
-                "no node offers build {build}, and only a recording's own emulator can verify it"
-            )));
-        }
-        if instructions.is_none() && !self.jobs.scheduler().is_offered(&[FOLLOWER, &build]) {
-            return Err(Status::failed_precondition(
-                "the recording has not ended yet, and the nodes are too old to follow it",
-            ));
+        if !self.jobs.waits_for_nodes() {
+            self.ensure_verifiable(&build, instructions.is_none()).await?;
         }
         let target = Target { recording, files, against: build.clone(), build };
         let mut job = Job::verification(target, instructions, &request.user, request.priority, unix_ms())
@@ -171,6 +163,22 @@ impl Submitter {
             .await
     }
 
+    /// Fails unless a node can verify a recording of `build`.
+    async fn ensure_verifiable(&self, build: &str, is_open: bool) -> Result<(), Status> {
+        self.planner.ensure_offered(build, build).await?;
+        if !self.jobs.scheduler().is_offered(&[build]) {
+            return Err(Status::unimplemented(format!(
+                "no node offers build {build}, and only a recording's own emulator can verify it"
+            )));
+        }
+        if is_open && !self.jobs.scheduler().is_offered(&[FOLLOWER, build]) {
+            return Err(Status::failed_precondition(
+                "the recording has not ended yet, and the nodes are too old to follow it",
+            ));
+        }
+        Ok(())
+    }
+
     /// Validates and plans a new batch, starts it, and waits until it is stored. `only` is the submitter's
     /// label scope.
     pub(super) async fn start_batch(
@@ -180,20 +188,14 @@ impl Submitter {
     ) -> Result<(), Status> {
         let batch = Batch::new(&requests, unix_ms());
         let mut batch = batch.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        batch.set_split_threshold(self.jobs.scheduler().slots(), SPLIT_MIN);
+        batch.set_split_threshold(self.jobs.scheduler().expected_slots(self.jobs.now()), SPLIT_MIN);
         batch.row.only = only;
         // Store the rewritten plan, which tells nodes to keep every run (see `work/keep.rs`). If a
         // coordinator of an older release takes over, it then keeps too many runs instead of too few.
         requests[0].plan = Some(batch.plan().clone());
         let row = batch.row.clone();
         let id = batch.plan().id.clone();
-        self.planner.find_builds(waiting_builds(&batch)).await?;
-        let unoffered = self.jobs.scheduler().unoffered(&batch);
-        let lacks_build =
-            || waiting_builds(&batch).iter().any(|build| !self.jobs.scheduler().is_offered(&[build]));
-        if self.planner.expects_more_builds() && (!unoffered.is_empty() || lacks_build()) {
-            return Err(Status::unavailable("the batch needs a build that no registered node offers yet"));
-        }
+        let unoffered = if self.jobs.waits_for_nodes() { vec![] } else { self.unoffered(&batch).await? };
         let planned = self.planner.plan_entries(&mut batch, &unoffered).await?;
         self.commits.can_write()?;
         let prefix = batch::entries_prefix(&id);
@@ -209,6 +211,18 @@ impl Submitter {
             scheduler.refuse(&id, unoffered);
         });
         self.commits.written(group).await
+    }
+
+    /// Returns the numbers of a new batch's entries that no node can run. Fails if such a node may still register.
+    async fn unoffered(&self, batch: &Batch) -> Result<Vec<u32>, Status> {
+        self.planner.find_builds(waiting_builds(batch)).await?;
+        let unoffered = self.jobs.scheduler().unoffered(batch);
+        let lacks_build =
+            || waiting_builds(batch).iter().any(|build| !self.jobs.scheduler().is_offered(&[build]));
+        if self.planner.expects_more_builds() && (!unoffered.is_empty() || lacks_build()) {
+            return Err(Status::unavailable("the batch needs a build that no registered node offers yet"));
+        }
+        Ok(unoffered)
     }
 
     /// Remembers the current request's trace context, so that the tasks of the job or batch `id` join that

@@ -137,3 +137,8 @@ the API, so an external address would publish them.
 - --replica={{ include "heddle.scheme" $root }}://{{ include "heddle.name" $root }}-store-{{ $i }}.{{ include "heddle.name" $root }}-store:7401
 {{- end }}
 {{- end }}
+
+{{/* Not empty if the autoscaler may stop all nodes. */}}
+{{- define "heddle.scalesToZero" -}}
+{{- with .Values.node.autoscaling }}{{ if and .enabled (eq (toString .minReplicas) "0") }}true{{ end }}{{ end }}
+{{- end }}

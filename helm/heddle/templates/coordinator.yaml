@@ -54,6 +54,9 @@ spec:
             - --node-tls-name={{ $name }}-coordinator
             {{- end }}
             {{- end }}
+            {{- if include "heddle.scalesToZero" . }}
+            - --wait-for-nodes={{ .Values.node.autoscaling.startTimeout | default "15m" }}
+            {{- end }}
             {{- with .Values.coordinator.publicUrl }}
             - {{ printf "--public-url=%s" . | quote }}
             {{- end }}

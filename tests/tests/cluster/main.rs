@@ -21,6 +21,7 @@ mod otlp;
 mod queries;
 mod regression;
 mod remote_access;
+mod scale_from_zero;
 mod tutorial;
 mod verdicts;
 mod web;

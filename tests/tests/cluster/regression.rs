@@ -259,6 +259,7 @@ async fn oldest_results_are_deleted_beyond_the_retention_limit() {
         address: None,
         retention: Retention::default(),
         node_tls_name: None,
+        node_wait: Duration::ZERO,
     };
     let coordinator = Coordinator::start(config).await.unwrap();
     let kept = async || {

@@ -472,7 +472,7 @@ pub(super) const TABLE: &[Entry] = &[
     Entry {
         commands: "serve coordinator",
         effective: "--replica --lease-ms --standby --address --forward --keep-days --keep-results \
-            --pause-policies --public-url",
+            --pause-policies --public-url --wait-for-nodes",
         rules: &[warn("--node-tls-name", mode("without --tls", "!--tls"), "no certificate is checked")],
     },
     Entry {

@@ -219,7 +219,8 @@ impl Policies {
     async fn wait_for_nodes(&self, active: &ActiveStep, builds: &BTreeSet<String>) -> bool {
         let id = active.batch_id();
         let mut nodes_since = None::<Instant>;
-        while self.is_active(active) {
+        // An autoscaler starts nodes only for work that is in the queue.
+        while self.is_active(active) && !self.jobs.waits_for_nodes() {
             let reason = {
                 let scheduler = self.jobs.scheduler();
                 nodes_since = scheduler.has_nodes().then(|| nodes_since.unwrap_or_else(Instant::now));
