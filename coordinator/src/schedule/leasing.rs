@@ -2,6 +2,8 @@
 
 use super::queue::{LeaseLimits, QueueKey, Requester, RequiredBuilds, Unit};
 use super::*;
+use heddle_proto::archive::ARCHIVER;
+use std::cell::OnceCell;
 
 impl Scheduler {
     /// Registers a node and renews its leases. Returns the keys of the running tasks that the node must
@@ -161,7 +163,14 @@ impl Scheduler {
         let mut queue = std::mem::take(&mut self.queue);
         let limits =
             LeaseLimits { tasks: request.tasks as usize, cost: (self.speed * GROUPED_LEASE_SECONDS) as u64 };
-        let taken = queue.take(&LeaseRequester { scheduler: self, node, builds, now, limits });
+        let taken = queue.take(&LeaseRequester {
+            scheduler: self,
+            node,
+            builds,
+            now,
+            limits,
+            being_archived: OnceCell::new(),
+        });
         self.queue = queue;
         let Some((queue_key, units)) = taken else { return vec![] };
         let lease = |unit| {
@@ -291,6 +300,7 @@ struct LeaseRequester<'a> {
     builds: Vec<String>,
     now: u64,
     limits: LeaseLimits,
+    being_archived: OnceCell<HashSet<RecordingId>>,
 }
 
 impl LeaseRequester<'_> {
@@ -298,6 +308,38 @@ impl LeaseRequester<'_> {
         let Unit::Task(id, index) = unit else { return None };
         let job = self.scheduler.jobs.get(id)?;
         Some((job, job.tasks.get(*index as usize)?))
+    }
+
+    fn is_for_other_node(&self, unit: &Unit) -> bool {
+        self.task(unit).is_some_and(|(job, task)| match task.is_slow {
+            true => task.node == self.node,
+            false => {
+                let has_failed_on = |node: &str| {
+                    task.avoid.as_deref() == Some(node) || task.failed_nodes.iter().any(|other| other == node)
+                };
+                has_failed_on(self.node)
+                    && self.scheduler.another_node_can_run(&job.required(), self.now, has_failed_on)
+            }
+        })
+    }
+
+    /// Returns whether the unit is archive work on a recording for which such work is running. Two batches that start with
+    /// the same recordings would otherwise upload each of them twice.
+    fn is_being_archived(&self, queue_key: &QueueKey, unit: &Unit) -> bool {
+        let batch =
+            self.scheduler.batches.get(&queue_key.batch).filter(|batch| batch.kind() == JobKind::Archive);
+        let recording = batch.and_then(|batch| match unit {
+            Unit::Task(..) => self.task(unit).map(|(job, _)| job.recording),
+            Unit::Entry(number) => batch.recording(*number),
+        });
+        let running = || {
+            self.scheduler
+                .leased()
+                .filter(|(job, _)| job.build == ARCHIVER)
+                .map(|(job, _)| job.recording)
+                .collect()
+        };
+        recording.is_some_and(|id| self.being_archived.get_or_init(running).contains(&id))
     }
 }
 
@@ -314,17 +356,8 @@ impl Requester for LeaseRequester<'_> {
         self.scheduler.can_run_with(&self.builds, required)
     }
 
-    fn is_for_other_node(&self, unit: &Unit) -> bool {
-        self.task(unit).is_some_and(|(job, task)| match task.is_slow {
-            true => task.node == self.node,
-            false => {
-                let has_failed_on = |node: &str| {
-                    task.avoid.as_deref() == Some(node) || task.failed_nodes.iter().any(|other| other == node)
-                };
-                has_failed_on(self.node)
-                    && self.scheduler.another_node_can_run(&job.required(), self.now, has_failed_on)
-            }
-        })
+    fn must_skip(&self, queue_key: &QueueKey, unit: &Unit) -> bool {
+        self.is_for_other_node(unit) || self.is_being_archived(queue_key, unit)
     }
 
     fn must_run_alone(&self, queue_key: &QueueKey, unit: &Unit) -> bool {

@@ -63,8 +63,8 @@ pub(crate) trait Requester {
     fn is_eligible(&self, queue_key: &QueueKey) -> bool;
     /// Returns whether the node offers the required builds.
     fn can_run(&self, required: &RequiredBuilds) -> bool;
-    /// Returns whether the unit should be left for another node.
-    fn is_for_other_node(&self, unit: &Unit) -> bool;
+    /// Returns whether the unit should be left for another node, or for later.
+    fn must_skip(&self, queue_key: &QueueKey, unit: &Unit) -> bool;
     /// Returns whether the unit must not be leased together with other units.
     fn must_run_alone(&self, queue_key: &QueueKey, unit: &Unit) -> bool;
     /// Returns whether the node probably has the files of the unit's guest in its cache.
@@ -202,7 +202,7 @@ impl FairQueue {
         let (queue_key, required, mut first) = subqueues.into_iter().find_map(|(queue_key, waiting)| {
             let runnable = waiting.by_builds.iter().filter(|(required, _)| node.can_run(required));
             let firsts = runnable.filter_map(|(required, pending)| {
-                let first = pending.keys().find(|position| !node.is_for_other_node(&position.unit))?;
+                let first = pending.keys().find(|position| !node.must_skip(queue_key, &position.unit))?;
                 Some((first, required))
             });
             firsts.min().map(|(first, required)| (queue_key.clone(), required.clone(), first.clone()))
@@ -214,7 +214,7 @@ impl FairQueue {
         let cost_min = pending.get(&first).map_or(0, |cost| cost / 2);
         let near = pending.range(&first..).take(CACHE_LOOKAHEAD).filter(|(_, cost)| **cost >= cost_min);
         let mut near =
-            near.map(|(position, _)| position).filter(|position| !node.is_for_other_node(&position.unit));
+            near.map(|(position, _)| position).filter(|position| !node.must_skip(&queue_key, &position.unit));
         if let Some(known) = near.find(|position| node.has_files(&queue_key, &position.unit)) {
             first = known.clone();
         }
@@ -228,7 +228,7 @@ impl FairQueue {
             let is_first = units.is_empty();
             let fits = !is_alone
                 && cost + unit_cost <= limits.cost
-                && !node.is_for_other_node(&position.unit)
+                && !node.must_skip(&queue_key, &position.unit)
                 && !node.must_run_alone(&queue_key, &position.unit);
             if !is_first && !fits {
                 break;
@@ -269,7 +269,7 @@ mod tests {
         fn can_run(&self, required: &RequiredBuilds) -> bool {
             self.build.is_none_or(|build| required.build == build)
         }
-        fn is_for_other_node(&self, _: &Unit) -> bool {
+        fn must_skip(&self, _: &QueueKey, _: &Unit) -> bool {
             false
         }
         fn must_run_alone(&self, _: &QueueKey, _: &Unit) -> bool {

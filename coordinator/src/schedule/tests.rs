@@ -535,3 +535,23 @@ fn cancelled_batch_ends_as_cancelled_even_if_all_entries_have_started() {
         assert_eq!(s.take_changed().batches[0].state, "cancelled", "{started} started");
     }
 }
+
+#[test]
+fn two_batches_never_archive_one_recording_at_the_same_time() {
+    use heddle_coordinator_client::{Entry, JobSpec, Work, batch_messages};
+    use heddle_proto::archive::{ARCHIVER, ArchiveStep};
+    let mut s = Scheduler::new(100);
+    for id in ["a", "b"] {
+        let plan =
+            Work::new(JobSpec::Archive(ArchiveStep::Push { keeps_here: false })).batch_plan(String::new());
+        let entries = [1, 2].map(|number| Entry::for_archive_by_id(RecordingId([number; 16])));
+        let messages = batch_messages(&v1::BatchPlan { id: id.into(), ..plan }, entries.into());
+        s.submit_batch(Batch::new(&messages, 0).unwrap(), vec![]);
+    }
+    let next = |s: &mut Scheduler| lease(s, "one", &[ARCHIVER.into()], 1, 0);
+    let tasks = [(); 2].map(|()| next(&mut s).unwrap());
+    assert_ne!(tasks[0].recording, tasks[1].recording);
+    assert_eq!(next(&mut s), None);
+    s.handle_report(&report(&tasks[0], "one", 1));
+    assert_eq!(next(&mut s).unwrap().recording, tasks[0].recording);
+}

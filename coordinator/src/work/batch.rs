@@ -245,6 +245,11 @@ impl Batch {
         Some((&self.builds[entry.build as usize], &self.builds[entry.against as usize]))
     }
 
+    /// Returns an entry's recording.
+    pub fn recording(&self, number: u32) -> Option<RecordingId> {
+        self.entries.get(number as usize).map(|entry| entry.recording)
+    }
+
     /// Returns the key that identifies the files of an entry's guest, or 0 if the client sent no key.
     pub fn files(&self, number: u32) -> u64 {
         self.entries.get(number as usize).map_or(0, |entry| entry.files)
