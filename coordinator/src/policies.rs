@@ -3,16 +3,19 @@
 //! A policy's [`Record`] is stored as the row `policy/NAME` after each change. A step can be repeated safely, and the
 //! id of its batch is derived from the run. A new leader therefore continues a run at its current step.
 
+pub mod disk;
 mod grace;
 
 pub use grace::GracePeriods;
 
+use disk::Excess;
 use heddle_archive::location;
 use heddle_proto::archive::Maintenance;
 use heddle_proto::policy::expiry::Retention;
 use heddle_proto::policy::{Policy, PolicySpec, Run, RunResult, Step, StepReport};
 use heddle_proto::view::{PolicyDetails, PolicyView};
 use heddle_proto::{Hash, RecordingId};
+use heddle_store::wire::DiskUsage;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,6 +28,10 @@ pub const NO_NODE: &str = "no node is running";
 const BUILD_WAIT: Duration = Duration::from_secs(60);
 /// The number of ended runs that a policy remembers.
 const RUNS_KEPT: usize = 10;
+/// The number of ended disk runs that a policy remembers.
+const DISK_RUNS_KEPT: usize = 3;
+/// The name that stands for the step in the batch of a disk run.
+pub const DISK_STEP: &str = "disk";
 /// The delay before a failed run is repeated, if the policy's interval is longer. It doubles with each failure.
 const RETRY_MS: u64 = 5 * 60 * 1000;
 /// The interval of the steps that list the whole archive, while the policy itself does not change the archive.
@@ -37,6 +44,8 @@ pub struct Record {
     pub policy: Policy,
     /// See [`PolicySpec::grace_seconds`].
     pub grace_seconds: Option<u64>,
+    /// See [`PolicySpec::max_disk_percent`].
+    pub max_disk_percent: Option<u8>,
     /// The name of the file or tool that manages the policy.
     pub owner: Option<String>,
     /// The number of recordings that were due for the archive but not archived, as of the latest run.
@@ -68,6 +77,16 @@ pub struct Record {
     request_keys: Vec<String>,
     current_run: Option<Run>,
     runs: Vec<Run>,
+    /// The run that the disks' usage has started, which only archives. It is independent of `current_run`.
+    current_disk_run: Option<Run>,
+    #[serde(default)]
+    disk_runs: Vec<Run>,
+    /// The replicas' disks, as last measured.
+    #[serde(skip)]
+    disks: Vec<DiskUsage>,
+    /// Whether the disks have been above the threshold ever since the last disk run started.
+    #[serde(skip)]
+    has_stayed_above: bool,
 }
 
 impl Record {
@@ -80,6 +99,7 @@ impl Record {
     pub fn into_restored(self, now: u64) -> Record {
         Record {
             grace_seconds: self.grace_seconds,
+            max_disk_percent: self.max_disk_percent,
             owner: self.owner,
             is_deletion_stopped: self.is_deletion_stopped,
             is_paused: true,
@@ -106,28 +126,41 @@ impl Record {
         }
     }
 
+    /// Returns all settings.
+    pub fn spec(&self) -> PolicySpec {
+        PolicySpec::new(self.policy.clone(), self.grace_seconds).with_max_disk(self.max_disk_percent)
+    }
+
     /// Replaces the settings, and returns whether they differ. If so, cancels the current run and makes the policy due.
     pub fn set(&mut self, settings: impl Into<PolicySpec>, now: u64) -> bool {
-        let PolicySpec { policy, grace_seconds, .. } = settings.into();
+        let spec = settings.into();
+        let PolicySpec { policy, grace_seconds, max_disk_percent, .. } = spec.clone();
         if self.is_unreadable {
-            *self = Record { is_paused: self.is_paused, grace_seconds, ..Record::new(policy, now) };
+            *self = Record {
+                is_paused: self.is_paused,
+                grace_seconds,
+                max_disk_percent,
+                ..Record::new(policy, now)
+            };
             return true;
         }
-        if policy == self.policy && grace_seconds == self.grace_seconds {
+        if spec == self.spec() {
             return false;
         }
         self.cancel_run(now);
         if policy.backup != self.policy.backup {
             self.last_success_unix_ms.retain(|step, _| !matches!(step, Step::Backup | Step::VerifyBackup));
         }
-        // Another grace period does not change which recordings have expired.
+        // Another grace period or disk limit does not change which recordings have expired.
         self.is_deletion_stopped &= policy == self.policy;
-        self.last_success_unix_ms.retain(|step, _| policy.has_step(*step));
+        self.last_success_unix_ms.retain(|step, _| spec.has_step(*step));
         self.policy = policy;
         self.has_new_settings = true;
         self.archive_backlog = 0;
         self.verified_until = None;
         self.grace_seconds = grace_seconds;
+        self.max_disk_percent = max_disk_percent;
+        self.disks.clear();
         true
     }
 
@@ -187,9 +220,7 @@ impl Record {
             self.queued_run = self.queued_run.max(Some(confirmed_deletions));
             return;
         }
-        // The start time identifies the run, so it must differ from that of every run that is remembered.
-        let is_unused = |time: &u64| self.runs.iter().all(|run| run.started_unix_ms != *time);
-        let started_unix_ms = (now..).find(is_unused).unwrap_or(now);
+        let started_unix_ms = unused_time(&self.runs, now);
         self.current_run = Some(Run { started_unix_ms, confirmed_deletions, ..Run::default() });
         self.has_new_settings = false;
         self.advance(now);
@@ -202,19 +233,70 @@ impl Record {
             self.last_success_unix_ms.insert(report.step, now);
             self.pending.retain(|step| *step != report.step);
         }
-        let follow_ups: &[Step] = match report.step {
-            Step::Archive if report.succeeded > 0 => &[Step::SaveResults, Step::Compact],
-            // The count omits the recordings that a previous leader deleted.
-            Step::Delete if report.succeeded > 0 || report.batch.is_some() => &[Step::Sweep],
-            _ => &[],
-        };
-        self.pending.retain(|step| !follow_ups.contains(step));
-        self.pending.extend(follow_ups);
+        add_follow_ups(&mut self.pending, &report);
         if report.step == Step::Archive && report.batch.is_some() {
             self.archive_backlog = report.failed;
         }
         run.steps.push(report);
         self.advance(now);
+    }
+
+    /// Notes a measurement of the replicas' disks.
+    pub fn observe_disks(&mut self, disks: &[DiskUsage]) {
+        self.disks = disks.into();
+        self.has_stayed_above &= self.disk_excess().is_some();
+    }
+
+    /// Returns the amount that a disk run would have to archive now, or `None` if none is due.
+    pub fn disk_excess(&self) -> Option<Excess> {
+        let previous = self.disk_runs.last().filter(|_| self.has_stayed_above);
+        Excess::of(&self.disks, self.max_disk_percent.filter(|_| !self.is_paused)?, previous)
+    }
+
+    /// Returns the disk run that is in progress.
+    pub fn current_disk_run(&self) -> Option<&Run> {
+        self.current_disk_run.as_ref()
+    }
+
+    /// Returns whether the last disk run has failed.
+    pub fn has_failed_disk_run(&self) -> bool {
+        self.disk_runs.last().is_some_and(|run| run.result == Some(RunResult::Failed))
+    }
+
+    /// Starts a disk run, unless the policy is paused or has one.
+    pub fn start_disk_run(&mut self, now: u64) {
+        if !self.is_paused && self.current_disk_run.is_none() {
+            let started_unix_ms = unused_time(&self.disk_runs, now);
+            self.current_disk_run =
+                Some(Run { started_unix_ms, current_step: Some(Step::Archive), ..Run::default() });
+            self.has_stayed_above = true;
+        }
+    }
+
+    /// Ends the disk run with the report of its batch, or forgets it if it never got one.
+    pub fn end_disk_run(&mut self, report: Option<StepReport>, now: u64) {
+        let (Some(run), Some(report)) = (self.current_disk_run.take(), report) else { return };
+        add_follow_ups(&mut self.pending, &report);
+        let result = Some(report.result);
+        self.disk_runs.push(Run {
+            ended_unix_ms: Some(now),
+            result,
+            current_step: None,
+            steps: vec![report],
+            ..run
+        });
+    }
+
+    /// Returns the result of the last run. A disk run's failure counts until the disks are below the threshold and a
+    /// regular run has followed it.
+    fn result(&self) -> Option<RunResult> {
+        let last = self.runs.last();
+        let is_unresolved = |run: &Run| {
+            self.disk_excess().is_some()
+                || last.is_none_or(|last| run.ended_unix_ms > Some(last.started_unix_ms))
+        };
+        let is_failing = self.has_failed_disk_run() && self.disk_runs.last().is_some_and(is_unresolved);
+        last.and_then(|run| run.result).max(is_failing.then_some(RunResult::Failed))
     }
 
     fn advance(&mut self, now: u64) {
@@ -230,10 +312,11 @@ impl Record {
     fn is_due(&self, step: Step, now: u64) -> bool {
         let is_older =
             |ms: u64| self.last_success_unix_ms.get(&step).is_none_or(|last| now.abs_diff(*last) >= ms);
-        self.policy.has_step(step)
+        let spec = self.spec();
+        spec.has_step(step)
             && match step {
                 // Compaction is the whole purpose of a policy that does not archive.
-                Step::Compact if !self.policy.archives() => true,
+                Step::Compact if !spec.archives() => true,
                 Step::SaveResults | Step::Sweep | Step::Compact => {
                     self.pending.contains(&step) || is_older(IDLE_INTERVAL_MS)
                 }
@@ -247,11 +330,15 @@ impl Record {
     fn cancel_run(&mut self, now: u64) {
         // A confirmation applies only to the settings that the user has reviewed.
         self.queued_run = None;
-        let Some(run) = &self.current_run else { return };
         // The interrupted step may already have changed the archive.
-        if matches!(run.current_step, Some(Step::Delete | Step::Archive)) {
+        let mut runs = self.current_run.iter().chain(&self.current_disk_run);
+        if runs.any(|run| matches!(run.current_step, Some(Step::Delete | Step::Archive))) {
             self.pending = vec![Step::SaveResults, Step::Sweep, Step::Compact];
         }
+        self.end_disk_run(
+            Some(StepReport { result: RunResult::Cancelled, ..StepReport::new(Step::Archive) }),
+            now,
+        );
         self.end_run(RunResult::Cancelled, now);
     }
 
@@ -268,7 +355,8 @@ impl Record {
     /// replays is not among them, because it has findings.
     pub fn forget_old_runs(&mut self) -> Vec<String> {
         let forgotten = self.runs.drain(..self.runs.len().saturating_sub(RUNS_KEPT));
-        let reports = forgotten.flat_map(|run| run.steps);
+        let of_disks = self.disk_runs.drain(..self.disk_runs.len().saturating_sub(DISK_RUNS_KEPT));
+        let reports = forgotten.chain(of_disks).flat_map(|run| run.steps);
         reports.filter(|report| !has_failed_replays(report)).filter_map(|report| report.batch).collect()
     }
 
@@ -276,16 +364,17 @@ impl Record {
     pub fn retention(&self) -> Option<Retention> {
         match self.is_unreadable {
             true => Some(Retention::unreadable(&self.policy.name)),
-            false => Retention::of(
-                &PolicySpec::new(self.policy.clone(), self.grace_seconds),
-                self.is_deletion_stopped,
-            ),
+            false => Retention::of(&self.spec(), self.is_deletion_stopped),
         }
     }
 
     /// Returns the view with all fields.
     pub fn details(&self, now: u64) -> PolicyDetails {
-        PolicyDetails::new(self.view(now), self.grace_seconds, self.is_deletion_stopped)
+        let mut details = PolicyDetails::new(self.view(now), self.grace_seconds, self.is_deletion_stopped);
+        details.max_disk_percent = self.max_disk_percent;
+        details.disk_used_percent = self.max_disk_percent.and(disk::used_percent(&self.disks));
+        details.disk_runs = self.disk_runs.iter().chain(&self.current_disk_run).cloned().collect();
+        details
     }
 
     /// Returns the view that clients and metrics see.
@@ -299,11 +388,7 @@ impl Record {
         PolicyView {
             policy: self.policy.clone(),
             state: state.into(),
-            result: if self.is_unreadable {
-                Some(RunResult::Failed)
-            } else {
-                self.runs.last().and_then(|run| run.result)
-            },
+            result: if self.is_unreadable { Some(RunResult::Failed) } else { self.result() },
             created_unix_ms: self.created_unix_ms,
             next_run_unix_ms: self.next_run(now),
             owner: self.owner.clone(),
@@ -313,6 +398,23 @@ impl Record {
             runs: self.runs.clone(),
         }
     }
+}
+
+/// Returns the start time for a new run. It identifies the run, so it must differ from that of each one in `runs`.
+fn unused_time(runs: &[Run], now: u64) -> u64 {
+    (now..).find(|time| runs.iter().all(|run| run.started_unix_ms != *time)).unwrap_or(now)
+}
+
+/// Adds to `pending` the steps that must follow the one that has ended.
+fn add_follow_ups(pending: &mut Vec<Step>, report: &StepReport) {
+    let follow_ups: &[Step] = match report.step {
+        Step::Archive if report.succeeded > 0 => &[Step::SaveResults, Step::Compact],
+        // The count omits the recordings that a previous leader deleted.
+        Step::Delete if report.succeeded > 0 || report.batch.is_some() => &[Step::Sweep],
+        _ => &[],
+    };
+    pending.retain(|step| !follow_ups.contains(step));
+    pending.extend(follow_ups);
 }
 
 fn has_failed_replays(report: &StepReport) -> bool {
@@ -327,7 +429,7 @@ fn needs_retry(run: &Run) -> bool {
 }
 
 /// Returns the id of a step's batch. It cannot collide with a client's id, because those cannot contain underscores.
-pub fn batch_id(policy: &str, run_started_unix_ms: u64, step: Step) -> String {
+pub fn batch_id(policy: &str, run_started_unix_ms: u64, step: impl std::fmt::Display) -> String {
     format!("policy_{policy}_{run_started_unix_ms}_{step}")
 }
 

@@ -1,6 +1,7 @@
 //! The coordinator's gRPC service. It keeps its state in the store, and writes the jobs and results that a
 //! request changes before it replies.
 
+mod archive_state;
 mod batch_index;
 mod commits;
 mod console;
@@ -265,6 +266,7 @@ impl Coordinator {
             policies.pause_policies().await.context("cannot pause the policies")?;
         }
         tokio::spawn(policies.clone().run_policies());
+        tokio::spawn(policies.clone().watch_disks());
         tokio::spawn(trash.run());
         tokio::spawn(dispatcher.clone().expire_leases());
         let coordinator = Coordinator {

@@ -19,6 +19,8 @@ pub const MAX_DELETE_PERCENT: u8 = 25;
 pub const DELETIONS_ALWAYS_ALLOWED: u64 = 10;
 /// The default of [`Policy::priority`], which is below that of users' work.
 pub const PRIORITY: i32 = -10;
+/// The highest [`PolicySpec::max_disk_percent`]. The rest of the disk takes new recordings while old ones are archived.
+const DISK_PERCENT_MAX: u8 = 90;
 /// The maximum length of a policy's name.
 const NAME_BYTES_MAX: usize = 40;
 /// The maximum length of a selector or a URL.
@@ -86,19 +88,50 @@ pub struct PolicySpec {
     /// The time for which deleted recordings stay in the [trash](crate::trash), or `None` for the default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grace_seconds: Option<u64>,
+    /// The usage of a replica's disk above which the oldest recordings move to the archive, even between runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_disk_percent: Option<u8>,
 }
 
 impl PolicySpec {
     /// Combines the settings.
     pub fn new(policy: Policy, grace_seconds: Option<u64>) -> PolicySpec {
-        PolicySpec { policy, grace_seconds }
+        PolicySpec { policy, grace_seconds, max_disk_percent: None }
+    }
+
+    /// Sets [`PolicySpec::max_disk_percent`].
+    pub fn with_max_disk(self, max_disk_percent: Option<u8>) -> PolicySpec {
+        PolicySpec { max_disk_percent, ..self }
     }
 
     /// Parses and validates the settings, like [`Policy::from_json`].
     pub fn from_json(json: &[u8]) -> Result<PolicySpec, InvalidPolicy> {
         let mut given: Map<String, Value> = serde_json::from_slice(json)?;
         let grace_seconds = serde_json::from_value(given.remove("grace_seconds").unwrap_or_default())?;
-        Ok(PolicySpec { policy: Policy::from_json(&serde_json::to_vec(&given)?)?, grace_seconds })
+        let max_disk_percent = serde_json::from_value(given.remove("max_disk_percent").unwrap_or_default())?;
+        let spec = PolicySpec { policy: Policy::from_map(given)?, grace_seconds, max_disk_percent };
+        spec.validate().map(|()| spec)
+    }
+
+    /// Like [`Policy::validate`], with all settings.
+    pub fn validate(&self) -> Result<(), InvalidPolicy> {
+        if self.max_disk_percent.is_some_and(|percent| !(1..=DISK_PERCENT_MAX).contains(&percent)) {
+            return Err(InvalidPolicy::Rule(
+                "the limit on disk usage must be from 1% to 90%, because new recordings need room while old ones move",
+            ));
+        }
+        self.policy.validate_with(self.archives())
+    }
+
+    /// Like [`Policy::archives`], with all settings.
+    pub fn archives(&self) -> bool {
+        self.policy.archives() || self.max_disk_percent.is_some()
+    }
+
+    /// Like [`Policy::has_step`], with all settings.
+    pub fn has_step(&self, step: Step) -> bool {
+        self.policy.has_step(step)
+            || (self.archives() && matches!(step, Step::Archive | Step::SaveResults | Step::Sweep))
     }
 }
 
@@ -141,24 +174,31 @@ impl Policy {
     /// Parses and validates a policy. An unknown key is an error, because ignoring a misspelled or newer setting could
     /// delete more than the user intended.
     pub fn from_json(json: &[u8]) -> Result<Policy, InvalidPolicy> {
-        let given: Map<String, Value> = serde_json::from_slice(json)?;
+        let policy = Policy::from_map(serde_json::from_slice(json)?)?;
+        policy.validate().map(|()| policy)
+    }
+
+    fn from_map(given: Map<String, Value>) -> Result<Policy, InvalidPolicy> {
         let known = serde_json::to_value(Policy::default())?;
         if let Some(key) = given.keys().find(|key| known.get(key).is_none()) {
             return Err(InvalidPolicy::UnknownKey(key.clone()));
         }
-        let policy: Policy = serde_json::from_value(given.into())?;
-        policy.validate().map(|()| policy)
+        Ok(serde_json::from_value(given.into())?)
     }
 
     /// Checks the name, the selector and the combination of settings.
     pub fn validate(&self) -> Result<(), InvalidPolicy> {
+        self.validate_with(self.archives())
+    }
+
+    fn validate_with(&self, archives: bool) -> Result<(), InvalidPolicy> {
         let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if !(1..=NAME_BYTES_MAX).contains(&self.name.len()) || !self.name.bytes().all(is_allowed) {
             return Err(InvalidPolicy::Name(self.name.clone()));
         }
         self.parse_selector()?;
         let uses_selector =
-            self.verify || self.audit.is_some() || self.archives() || self.delete_after_seconds.is_some();
+            self.verify || self.audit.is_some() || archives || self.delete_after_seconds.is_some();
         let deletes_first =
             self.delete_after_seconds.zip(self.archive_after_seconds).is_some_and(|(d, a)| d <= a);
         let rules = [
@@ -257,6 +297,23 @@ mod tests {
         ] {
             let error = parse(settings).unwrap_err();
             assert!(error.contains(expected), "{settings}: {error}");
+        }
+    }
+
+    #[test]
+    fn disk_limit_alone_makes_a_policy_that_archives() {
+        let parse = |percent| {
+            let json = format!(
+                r#"{{"name": "p", "every_seconds": 1, "selector": "a", "max_disk_percent": {percent}}}"#
+            );
+            PolicySpec::from_json(json.as_bytes())
+        };
+        let spec = parse(90).unwrap();
+        let steps = Vec::from_iter(Step::ALL.into_iter().filter(|step| spec.has_step(*step)));
+        assert_eq!(steps, [Step::Archive, Step::SaveResults, Step::Sweep]);
+        assert_eq!(PolicySpec::from_json(&serde_json::to_vec(&spec).unwrap()).unwrap(), spec);
+        for percent in [0, 91] {
+            assert!(parse(percent).unwrap_err().to_string().contains("from 1% to 90%"));
         }
     }
 

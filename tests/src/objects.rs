@@ -24,7 +24,7 @@ pub struct ObjectStore {
     /// The environment variables that clients need, such as the endpoint and credentials.
     pub environment: Vec<(String, String)>,
     /// The server. It is declared before `dir`, so that it is killed before its files are deleted.
-    _process: Option<Child>,
+    server: Option<Server>,
     /// The directory with the service's files.
     pub dir: TempDir,
 }
@@ -45,9 +45,17 @@ fn request(arguments: &[&str]) -> String {
     run(&mut command, b"").out
 }
 
-fn start(command: &mut Command, dir: &TempDir) -> Child {
-    let log = File::create(dir.path().join("log")).unwrap();
-    Child::spawn(command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log))
+struct Server {
+    command: Command,
+    process: Child,
+}
+
+impl Server {
+    fn start(mut command: Command, dir: &TempDir) -> Server {
+        let log = File::create(dir.path().join("log")).unwrap();
+        let process = Child::spawn(command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log));
+        Server { command, process }
+    }
 }
 
 impl ObjectStore {
@@ -55,7 +63,7 @@ impl ObjectStore {
     pub fn directory() -> ObjectStore {
         let dir = TempDir::new().unwrap();
         let url = format!("file:{}", dir.path().join("archive").display());
-        ObjectStore { url, environment: vec![], dir, _process: None }
+        ObjectStore { url, environment: vec![], dir, server: None }
     }
 
     /// Starts SeaweedFS as an S3 service. Returns `None` if it is not installed.
@@ -82,7 +90,7 @@ impl ObjectStore {
             .args(["-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false", "-webdav=false"])
             .args(["-admin.ui=false", "-s3.port.iceberg=0"])
             .current_dir(dir.path());
-        let process = Some(start(&mut command, &dir));
+        let server = Some(Server::start(command, &dir));
         let endpoint = format!("http://127.0.0.1:{S3_PORT}");
         let bucket = format!("{endpoint}/{BUCKET}");
         let create = ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", "test:testtest", "-X", "PUT", &bucket];
@@ -94,10 +102,19 @@ impl ObjectStore {
             ("AWS_ALLOW_HTTP", "true"),
         ]);
         // Create the value first, so that a timeout stops the process.
-        let store =
-            ObjectStore { url: format!("s3://{BUCKET}/team/archive"), environment, dir, _process: process };
+        let store = ObjectStore { url: format!("s3://{BUCKET}/team/archive"), environment, dir, server };
         until("SeaweedFS to make a bucket", async || (request(&create) == "200").then_some(())).await;
         Some(store)
+    }
+
+    /// Kills the server with SIGKILL.
+    pub fn kill(&mut self) {
+        self.server.as_mut().unwrap().process.kill();
+    }
+
+    /// Starts the server again after [`ObjectStore::kill`].
+    pub fn restart(&mut self) {
+        self.server = self.server.take().map(|server| Server::start(server.command, &self.dir));
     }
 
     /// Like [`ObjectStore::s3`], but clients connect through a fault-injecting proxy.
@@ -124,7 +141,7 @@ impl ObjectStore {
         fs::write(&file, account).unwrap();
         let environment =
             variables(&[("GOOGLE_SERVICE_ACCOUNT", file.to_str().unwrap()), ("GOOGLE_ALLOW_HTTP", "true")]);
-        (ObjectStore { url: format!("gs://{BUCKET}/archive"), environment, dir, _process: None }, google)
+        (ObjectStore { url: format!("gs://{BUCKET}/archive"), environment, dir, server: None }, google)
     }
 
     /// Starts Azurite as an Azure Blob service. Returns `None` if it is not installed.
@@ -136,10 +153,10 @@ impl ObjectStore {
             .args(["--blobHost", "127.0.0.1", "--blobPort", &AZURE_PORT.to_string(), "--silent"])
             .args(["--disableTelemetry", "--skipApiVersionCheck", "--location"])
             .arg(dir.path());
-        let process = Some(start(&mut command, &dir));
+        let server = Some(Server::start(command, &dir));
         until("Azurite to make a container", async || (make_container() == "201").then_some(())).await;
         let environment = variables(&[("AZURE_STORAGE_USE_EMULATOR", "true"), ("AZURE_ALLOW_HTTP", "true")]);
-        Some(ObjectStore { url: format!("az://{BUCKET}/archive"), environment, dir, _process: process })
+        Some(ObjectStore { url: format!("az://{BUCKET}/archive"), environment, dir, server })
     }
 
     /// Runs `heddle` with the service's credentials.

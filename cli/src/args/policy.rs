@@ -133,6 +133,11 @@ pub struct PolicySettings {
     /// Archive the oldest recordings until the rest use at most this much disk space per replica, such as 500G.
     #[arg(long, value_name = "SIZE", value_parser = values::nonzero_size)]
     pub max_local_size: Option<u64>,
+    /// Archive the oldest recordings whenever a replica's disk is fuller than this, such as 70%. This deletes nothing.
+    ///
+    /// The cluster checks the disks every second, whatever --every is. The limit may be at most 90%.
+    #[arg(long, value_name = "N%")]
+    pub max_disk: Option<Percent>,
     /// Move recordings older than this to the trash, such as 180d or 2y.
     ///
     /// Recordings under legal hold are kept. If several policies select a recording, the longest age applies. The

@@ -188,7 +188,7 @@ pub(super) async fn candidates<T>(
     let selector = selector.cloned().unwrap_or_default();
     let is_exact = selector.is_of_labels(&RecordingView::FIELDS);
     let search = v1::SearchRequest { limit: limit.filter(|_| is_exact).unwrap_or(0), ..Default::default() };
-    let mut pages = Candidates::search(store, &selector, search, now_unix_ms).await?;
+    let mut pages = Candidates::search(store, &selector, search, TrashScope::Excluded, now_unix_ms).await?;
     let mut kept = vec![];
     let mut unreadable = vec![];
     let mut missing = limit.map_or(usize::MAX, |limit| limit.max(1) as usize);

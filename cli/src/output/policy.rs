@@ -18,7 +18,7 @@ const NONE: &str = "-";
 impl Row for PolicyDetails {
     const COLUMNS: &[Column<Self>] = &[
         column("NAME", |view| plain(&view.policy.name)),
-        column("ACTIONS", |view| actions(&view.policy)),
+        column("ACTIONS", |view| actions(&view.spec())),
         column("SELECTOR", |view| plain(view.policy.selector.as_deref().unwrap_or(NONE))),
         column("EVERY", |view| interval(&view.policy).unwrap_or(NONE.into())),
         column("STATE", |view| plain(&view.state)),
@@ -31,7 +31,7 @@ impl Row for PolicyDetails {
     ];
 }
 
-fn actions(policy: &Policy) -> String {
+fn actions(policy: &PolicySpec) -> String {
     let steps = [Step::Verify, Step::Audit, Step::Delete, Step::Archive, Step::Compact, Step::Backup];
     Vec::from_iter(steps.into_iter().filter(|step| policy.has_step(*step)).map(Step::as_str)).join(",")
 }
@@ -57,6 +57,7 @@ pub fn options(policy: &PolicySpec) -> Vec<String> {
         with("--audit", policy.audit.map(String::from)),
         with("--archive-after", policy.archive_after_seconds.map(duration)),
         with("--max-local-size", policy.max_local_bytes.map(size)),
+        with("--max-disk", policy.max_disk_percent.map(|percent| format!("{percent}%"))),
         with("--delete-after", policy.delete_after_seconds.map(duration)),
         with("--max-delete", max_delete),
         with("--grace", policy.grace_seconds.map(duration)),
@@ -116,6 +117,10 @@ pub fn description(view: &PolicyDetails) -> String {
         fields
             .push(("Backlog", format!("{} due for the archive", counted(view.archive_backlog, "recording"))));
     }
+    if policy.max_disk_percent.is_some() {
+        let usage = view.disk_used_percent.map(|percent| format!("{percent}% in use on the fullest replica"));
+        fields.push(("Disk", usage.unwrap_or("not measured yet".into())));
+    }
     let mut lines =
         Vec::from_iter(fields.iter().map(|(key, text)| format!("{:13}{text}", format!("{key}:"))));
     if let Some(run) = &view.current_run {
@@ -124,6 +129,10 @@ pub fn description(view: &PolicyDetails) -> String {
     if !view.runs.is_empty() {
         lines.push("\nLast runs:".into());
         lines.extend(view.runs.iter().rev().map(run_text));
+    }
+    if !view.disk_runs.is_empty() {
+        lines.push("\nLast runs for --max-disk:".into());
+        lines.extend(view.disk_runs.iter().rev().map(run_text));
     }
     lines.join("\n")
 }

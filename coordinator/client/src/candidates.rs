@@ -12,11 +12,12 @@ use heddle_store::{Pages, StoreClient};
 /// The margin on the limits of a recording's age, because the caller evaluates the selector a little later.
 const MARGIN_MS: u64 = 3600 * 1000;
 
-/// The recordings outside the trash that the store's index cannot exclude from a selection.
+/// The recordings that the store's index cannot exclude from a selection.
 pub struct Candidates {
     pages: Option<Pages>,
     /// The creation time below which no recording matches.
     oldest_unix_ms: u64,
+    trash: TrashScope,
 }
 
 impl Candidates {
@@ -25,6 +26,7 @@ impl Candidates {
         store: &StoreClient,
         selector: &Selector,
         mut search: v1::SearchRequest,
+        trash: TrashScope,
         now_unix_ms: u64,
     ) -> Result<Candidates> {
         let mut fixed = selector.labels(&[]);
@@ -43,14 +45,14 @@ impl Candidates {
                 search.before = Some(created_before(newest_unix_ms));
             }
         }
-        Ok(Candidates { pages: Some(store.pages_by_age(search, TrashScope::Excluded)), oldest_unix_ms })
+        Ok(Candidates { pages: Some(store.pages_by_age(search, trash)), oldest_unix_ms, trash })
     }
 
     /// Returns the next page, or `None` at the end. Within a page, the oldest recording comes first.
     pub async fn next_page(&mut self) -> Result<Option<Listing>> {
         let Some(pages) = &mut self.pages else { return Ok(None) };
         let Some(rows) = pages.next_page().await? else { return Ok(None) };
-        let listing = Listing::from_rows(rows, "", TrashScope::Excluded)?;
+        let listing = Listing::from_rows(rows, "", self.trash)?;
         if listing
             .recordings
             .first()

@@ -97,18 +97,21 @@ impl Policies {
 
     /// Checks that the cluster would accept a policy, and returns the work that a run would do now.
     pub async fn plan(&self, policy: &Policy) -> Result<PolicyPlanView> {
-        self.request_plan(to_json(policy)).await
+        self.plan_spec(&policy.clone().into(), None).await
     }
 
     /// Like [`Policies::plan`], but assumes that the cluster's readable policies have been replaced by `all`.
     pub async fn plan_among(&self, policy: &Policy, all: &[&Policy]) -> Result<PolicyPlanView> {
-        let mut json = serde_json::json!(policy);
-        json[ASSUMED_POLICIES_KEY] = serde_json::json!(all);
-        self.request_plan(json.to_string().into()).await
+        self.plan_spec(&policy.clone().into(), Some(all)).await
     }
 
-    async fn request_plan(&self, policy: Bytes) -> Result<PolicyPlanView> {
-        let request = &v1::PlanPolicyRequest { policy };
+    /// Like [`Policies::plan`] or, with `all`, like [`Policies::plan_among`], with all settings.
+    pub async fn plan_spec(&self, policy: &PolicySpec, all: Option<&[&Policy]>) -> Result<PolicyPlanView> {
+        let mut json = serde_json::json!(policy);
+        if let Some(all) = all {
+            json[ASSUMED_POLICIES_KEY] = serde_json::json!(all);
+        }
+        let request = &v1::PlanPolicyRequest { policy: json.to_string().into() };
         let reply = self.call(|mut client| async move { client.plan_policy(request.clone()).await }).await?;
         serde_json::from_slice(&reply.plan).map_err(Error::InvalidPolicyReply)
     }

@@ -196,3 +196,65 @@ fn unreadable_policy_is_listed_but_runs_only_once_it_is_set() {
         assert_eq!((record.view(2).result, record.next_run(2)), (None, next_run));
     }
 }
+
+fn limiting_disks(used_bytes: u64) -> Record {
+    let mut record = Record::default();
+    let policy = Policy { every_seconds: 3600, verify: true, ..Policy::default() };
+    record.set(PolicySpec::from(policy).with_max_disk(Some(50)), 0);
+    observe(&mut record, used_bytes);
+    record
+}
+
+fn observe(record: &mut Record, used_bytes: u64) {
+    record.observe_disks(&[DiskUsage { used_bytes, total_bytes: 100, live_bytes: 0 }]);
+}
+
+fn run_for_disks(record: &mut Record, result: RunResult, succeeded: u64, now: u64) {
+    record.start_disk_run(now);
+    let batch = Some(batch_id("p", now, DISK_STEP));
+    record.end_disk_run(Some(StepReport { result, succeeded, batch, ..StepReport::new(Step::Archive) }), now);
+}
+
+#[test]
+fn disk_run_leaves_the_schedule_alone_but_gets_its_results_saved() {
+    let mut record = limiting_disks(60);
+    assert_eq!(run(&mut record, 0, &[], &[]), "verify archive save-results sweep");
+    (1..=4).for_each(|now| run_for_disks(&mut record, RunResult::Ok, 1, now));
+    assert_eq!(record.forget_old_runs(), ["policy_p_1_disk"]);
+    assert_eq!(record.next_run(5), Some(HOUR_MS));
+    assert_eq!(run(&mut record, HOUR_MS, &[], &[]), "verify archive save-results");
+    assert_eq!(record.into_restored(0).max_disk_percent, Some(50));
+}
+
+#[test]
+fn disk_runs_grow_only_while_the_disks_stay_above_the_threshold() {
+    let mut record = limiting_disks(60);
+    run_for_disks(&mut record, RunResult::Ok, 5, 1);
+    let recordings = [60, 50, 60].map(|used_bytes| {
+        observe(&mut record, used_bytes);
+        record.disk_excess().map(|excess| excess.recordings)
+    });
+    assert_eq!(recordings, [Some(10), None, Some(0)]);
+}
+
+#[test]
+fn regular_run_does_not_hide_disks_that_cannot_be_freed() {
+    let mut record = limiting_disks(60);
+    run_for_disks(&mut record, RunResult::Failed, 0, 1);
+    run(&mut record, 2, &[], &[]);
+    let results = [60, 40].map(|used_bytes| {
+        observe(&mut record, used_bytes);
+        record.view(3).result
+    });
+    assert_eq!(results, [Some(RunResult::Failed), Some(RunResult::Ok)]);
+}
+
+#[test]
+fn pausing_cancels_the_disk_run_and_prevents_the_next() {
+    let mut record = limiting_disks(60);
+    record.start_disk_run(1);
+    record.set_paused(true, 2);
+    record.start_disk_run(3);
+    assert_eq!((record.current_disk_run(), record.disk_excess()), (None, None));
+    assert_eq!(record.details(3).disk_runs[0].result, Some(RunResult::Cancelled));
+}

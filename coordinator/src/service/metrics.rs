@@ -159,8 +159,7 @@ impl Metrics {
                 // The alert rules assume that a coordinator which exports its slots also exports its policies.
                 let views = self.policies.policy_views();
                 let trash = self.trash.size().map(|count| Point::new(Metric::Trash, count));
-                points.lock().policies =
-                    views.iter().flat_map(|view| policies::points(view)).chain(trash).collect();
+                points.lock().policies = views.iter().flat_map(policies::points).chain(trash).collect();
                 work.record(&self.jobs.scheduler(), self.jobs.now(), self.jobs.lease_ms());
                 tokio::time::sleep(INTERVAL).await;
             }

@@ -2,6 +2,7 @@
 
 mod backup_location;
 mod deletion;
+mod disks;
 mod rpc;
 mod selection;
 mod steps;
@@ -14,12 +15,12 @@ use super::dispatcher::Dispatcher;
 use super::jobs::Jobs;
 use super::stop::StopSignal;
 use super::submit::Submitter;
-use crate::policies::{NO_NODE, Record, batch_id};
+use crate::policies::{DISK_STEP, NO_NODE, Record, batch_id};
 use anyhow::{Context, Result};
 use heddle_coordinator_client::policies::policy_of_batch;
 use heddle_link::clock::unix_ms;
 use heddle_proto::policy::expiry::Retention;
-use heddle_proto::policy::{KEY, Policy, RunResult, Step, StepReport};
+use heddle_proto::policy::{KEY, PolicySpec, Run, RunResult, Step, StepReport};
 use heddle_proto::view::PolicyDetails;
 use heddle_store::StoreClient;
 use parking_lot::Mutex;
@@ -41,20 +42,34 @@ const PURGE: &str = "Trash";
 /// The step that a run is at.
 #[derive(Clone, PartialEq)]
 struct ActiveStep {
-    policy: Policy,
+    policy: PolicySpec,
     run_started_unix_ms: u64,
     confirmed_deletions: u64,
     step: Step,
+    /// Whether the disks' usage has started the run.
+    is_for_disks: bool,
 }
 
 impl ActiveStep {
     fn of(record: &Record) -> Option<ActiveStep> {
-        let run = record.current_run()?;
+        ActiveStep::of_run(record, record.current_run()?, false)
+    }
+
+    fn of_disk_run(record: &Record) -> Option<ActiveStep> {
+        ActiveStep::of_run(record, record.current_disk_run()?, true)
+    }
+
+    fn all(record: &Record) -> impl Iterator<Item = ActiveStep> + use<> {
+        ActiveStep::of(record).into_iter().chain(ActiveStep::of_disk_run(record))
+    }
+
+    fn of_run(record: &Record, run: &Run, is_for_disks: bool) -> Option<ActiveStep> {
         Some(ActiveStep {
-            policy: record.policy.clone(),
+            policy: record.spec(),
             run_started_unix_ms: run.started_unix_ms,
             confirmed_deletions: run.confirmed_deletions,
             step: run.current_step?,
+            is_for_disks,
         })
     }
 }
@@ -62,7 +77,7 @@ impl ActiveStep {
 /// The policies of the leading coordinator.
 ///
 /// A policy's row is queued while `records` is locked, so rows are written in the order of the changes. Only the task of
-/// [`Policies::run_policies`] starts the tasks that perform steps, at most one for each policy.
+/// [`Policies::run_policies`] starts the tasks that perform the steps of regular runs, at most one for each policy.
 pub(super) struct Policies {
     store: StoreClient,
     commits: Commits,
@@ -127,7 +142,7 @@ impl Policies {
     /// Returns the batch ids of the steps that are in progress.
     pub(super) fn current_policy_batches(&self) -> HashSet<String> {
         let records = self.records.lock();
-        records.values().filter_map(ActiveStep::of).map(|active| active.batch_id()).collect()
+        records.values().flat_map(ActiveStep::all).map(|active| active.batch_id()).collect()
     }
 
     /// Pauses every policy, and cancels the batches that the policies had started. Call this before any policy runs.
@@ -146,7 +161,11 @@ impl Policies {
     pub(super) fn policy_views(&self) -> Vec<PolicyDetails> {
         let mut views: Vec<PolicyDetails> =
             self.records.lock().values().map(|record| record.details(unix_ms())).collect();
-        for PolicyDetails { view, .. } in &mut views {
+        for PolicyDetails { view, disk_runs, .. } in &mut views {
+            if let Some(run) = disk_runs.last_mut().filter(|run| run.result.is_none()) {
+                run.waiting_reason =
+                    self.explain_wait(&batch_id(&view.policy.name, run.started_unix_ms, DISK_STEP));
+            }
             if let Some(run) = &mut view.current_run
                 && let Some(step) = run.current_step
             {
@@ -245,7 +264,8 @@ impl Policies {
     /// Returns whether the step should continue: this coordinator still leads, and no user has ended the run.
     fn is_active(&self, active: &ActiveStep) -> bool {
         let name = &active.policy.name;
-        !self.stop.is_raised() && (name == PURGE || self.active_step(name).as_ref() == Some(active))
+        let is_current = |record: &Record| ActiveStep::all(record).any(|current| current == *active);
+        !self.stop.is_raised() && (name == PURGE || self.records.lock().get(name).is_some_and(is_current))
     }
 
     /// Changes a policy, waits until the change is durable, and returns the policy's new view.
@@ -278,8 +298,8 @@ impl Policies {
     /// Queues a policy's row and returns its commit group. Call this while the records are locked, so that rows are
     /// written in the order of the changes.
     fn store_policy(&self, record: &Record) -> u64 {
-        let json = serde_json::to_vec(record).expect("cannot encode a policy as JSON");
-        self.commits.add_encoded([(format!("{KEY}{}", record.policy.name), json)].into_iter())
+        self.commits
+            .add_encoded([(format!("{KEY}{}", record.policy.name), encode_record(record))].into_iter())
     }
 }
 
@@ -288,9 +308,18 @@ async fn wait_for_change(written: &mut tokio::sync::watch::Receiver<u64>) {
     let _timed_out = tokio::time::timeout(POLL_INTERVAL, written.changed()).await;
 }
 
+fn encode_record(record: &Record) -> Vec<u8> {
+    let mut json = serde_json::json!(record);
+    // An earlier release refuses a policy with an unknown setting. It would drop any other key when it stores the row.
+    if let Some(percent) = record.max_disk_percent {
+        json["policy"]["max_disk_percent"] = percent.into();
+    }
+    json.to_string().into_bytes()
+}
+
 fn parse_record(json: &[u8]) -> Result<Record> {
     let value: serde_json::Value = serde_json::from_slice(json)?;
-    Policy::from_json(value["policy"].to_string().as_bytes())?;
+    PolicySpec::from_json(value["policy"].to_string().as_bytes())?;
     Ok(serde_json::from_slice(json)?)
 }
 
@@ -303,4 +332,23 @@ fn unreadable(name: &str) -> Status {
         "cannot parse the stored policy {name:?}, which a newer release may have written; upgrade the coordinator, \
          replace the policy with `heddle policy set`, or run `heddle policy delete {name}`"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use heddle_proto::policy::Policy;
+
+    #[test]
+    fn earlier_release_reads_a_policy_only_if_it_has_no_disk_limit() {
+        for limit in [None, Some(70)] {
+            let policy = Policy { name: "p".into(), every_seconds: 1, verify: true, ..Policy::default() };
+            let mut record = Record::default();
+            record.set(PolicySpec::from(policy).with_max_disk(limit), 0);
+            let json = encode_record(&record);
+            assert_eq!(parse_record(&json).unwrap(), record);
+            let settings = serde_json::from_slice::<serde_json::Value>(&json).unwrap()["policy"].to_string();
+            assert_eq!(Policy::from_json(settings.as_bytes()).is_ok(), limit.is_none());
+        }
+    }
 }

@@ -57,6 +57,13 @@ pub struct PolicyDetails {
     /// Whether the deletion limit has stopped a run, and nothing has resolved that since.
     #[serde(default)]
     pub is_deletion_stopped: bool,
+    /// The usage of a replica's disk above which the oldest recordings move to the archive, even between runs.
+    pub max_disk_percent: Option<u8>,
+    /// The usage of the fullest disk, if the policy limits it and a replica has reported it.
+    pub disk_used_percent: Option<u8>,
+    /// The latest runs that the disks' usage has started, oldest first. The last one may be in progress.
+    #[serde(default)]
+    pub disk_runs: Vec<Run>,
 }
 
 impl PolicyDetails {
@@ -65,12 +72,19 @@ impl PolicyDetails {
 
     /// Combines the fields.
     pub fn new(view: PolicyView, grace_seconds: Option<u64>, is_deletion_stopped: bool) -> PolicyDetails {
-        PolicyDetails { view, grace_seconds, is_deletion_stopped }
+        PolicyDetails {
+            view,
+            grace_seconds,
+            is_deletion_stopped,
+            max_disk_percent: None,
+            disk_used_percent: None,
+            disk_runs: vec![],
+        }
     }
 
     /// Returns all settings.
     pub fn spec(&self) -> PolicySpec {
-        PolicySpec::new(self.policy.clone(), self.grace_seconds)
+        PolicySpec::new(self.policy.clone(), self.grace_seconds).with_max_disk(self.max_disk_percent)
     }
 
     /// Returns the policy's rule for deletion, if it has one.

@@ -14,6 +14,8 @@ pub const LEADER_KEY: &str = "heddle-leader";
 pub const STAMP_KEY: &str = "heddle-stamp";
 /// The metadata key of an [`Attempt`].
 const ATTEMPT_KEY: &str = "heddle-attempt-bin";
+/// The metadata key of a [`DiskUsage`].
+const DISK_KEY: &str = "heddle-disk-bin";
 /// The metadata key of a [`TrashScope`].
 const TRASH_KEY: &str = "heddle-trash";
 /// The metadata key of the sender's clock, in milliseconds since 1970. It is in the `Open` request for a new
@@ -38,6 +40,39 @@ pub const SEARCH_MAX: usize = 1024;
 /// The maximum size of the block or pack data in one Raft command.
 pub const BULK_BYTES_MAX: usize = 8 << 20;
 
+/// The usage of a replica's file system. A `Replicas` reply has it if the request has one, whose values are ignored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskUsage {
+    /// The space that all files use, except for that which the replica is about to free.
+    pub used_bytes: u64,
+    /// The size, without the part that is reserved for root.
+    pub total_bytes: u64,
+    /// The size of the data that the replica's catalog refers to.
+    pub live_bytes: u64,
+}
+
+impl DiskUsage {
+    /// Reads the usage from metadata. Releases before 0.8.0 send none.
+    pub fn of(metadata: &MetadataMap) -> Option<DiskUsage> {
+        let [used_bytes, total_bytes, live_bytes] = read_numbers(metadata, DISK_KEY)?;
+        Some(DiskUsage { used_bytes, total_bytes, live_bytes })
+    }
+
+    /// Adds the usage to metadata.
+    pub fn add_to(self, metadata: &mut MetadataMap) {
+        add_numbers(metadata, DISK_KEY, [self.used_bytes, self.total_bytes, self.live_bytes]);
+    }
+}
+
+fn read_numbers(metadata: &MetadataMap, key: &str) -> Option<[u64; 3]> {
+    let bytes = metadata.get_bin(key)?.to_bytes().ok()?;
+    Some(bytes.as_chunks().0.first_chunk()?.map(u64::from_le_bytes))
+}
+
+fn add_numbers(metadata: &mut MetadataMap, key: &'static str, numbers: [u64; 3]) {
+    metadata.insert_bin(key, MetadataValue::from_bytes(numbers.map(u64::to_le_bytes).as_flattened()));
+}
+
 /// Identifies one attempt of a write, so that the store can refuse it if it arrives after its retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Attempt {
@@ -52,15 +87,13 @@ pub struct Attempt {
 impl Attempt {
     /// Reads the attempt from a request's metadata. Clients before 0.6.0 send none.
     pub fn of(metadata: &MetadataMap) -> Option<Attempt> {
-        let bytes = metadata.get_bin(ATTEMPT_KEY)?.to_bytes().ok()?;
-        let [client, generation, stamp] = bytes.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
+        let [client, generation, stamp] = read_numbers(metadata, ATTEMPT_KEY)?;
         Some(Attempt { client, generation, stamp })
     }
 
     /// Adds the attempt to a request's metadata.
     pub fn attach(self, metadata: &mut MetadataMap) {
-        let bytes = [self.client, self.generation, self.stamp].map(u64::to_le_bytes);
-        metadata.insert_bin(ATTEMPT_KEY, MetadataValue::from_bytes(bytes.as_flattened()));
+        add_numbers(metadata, ATTEMPT_KEY, [self.client, self.generation, self.stamp]);
     }
 }
 

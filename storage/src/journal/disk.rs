@@ -31,6 +31,10 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     fn remove(&self, name: &str) -> Result<(), Error>;
     /// Returns the free space of the file system, in bytes.
     fn free_bytes(&self) -> Result<u64, Error>;
+    /// Returns the space that all files of the file system use, in bytes, or 0 if that is unknown.
+    fn used_bytes(&self) -> Result<u64, Error> {
+        Ok(0)
+    }
 }
 
 /// An open file.
@@ -63,6 +67,10 @@ impl Directory {
         fs::create_dir_all(path).at("create", path)?;
         disable_copy_on_write(&File::open(path).at("open", path)?);
         Ok(Directory(path.to_path_buf()))
+    }
+
+    fn stat(&self) -> Result<rustix::fs::StatVfs, Error> {
+        rustix::fs::statvfs(&self.0).map_err(io::Error::from).at("inspect", &self.0)
     }
 
     fn sync(&self) -> Result<(), Error> {
@@ -120,8 +128,13 @@ impl Disk for Directory {
     }
 
     fn free_bytes(&self) -> Result<u64, Error> {
-        let stat = rustix::fs::statvfs(&self.0).map_err(io::Error::from).at("inspect", &self.0)?;
+        let stat = self.stat()?;
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+    }
+
+    fn used_bytes(&self) -> Result<u64, Error> {
+        let stat = self.stat()?;
+        Ok(stat.f_blocks.saturating_sub(stat.f_bfree).saturating_mul(stat.f_frsize))
     }
 }
 

@@ -43,6 +43,11 @@ impl Segments {
         lock(&self.files).lengths()
     }
 
+    /// Returns the space that all files of the file system use, in bytes.
+    pub fn used_bytes(&self) -> Result<u64, Error> {
+        self.disk.used_bytes()
+    }
+
     /// Returns how many bytes can still be written if the reserve is used too.
     pub fn writable_bytes(&self) -> u64 {
         self.remaining_capacity().saturating_add(self.space.short_bytes.load(Ordering::Relaxed))

@@ -15,7 +15,7 @@ pub mod log;
 mod log_recovery;
 mod membership;
 mod messages;
-mod reclaim;
+pub(crate) mod reclaim;
 pub mod recover;
 pub mod snapshot;
 pub mod survivor;

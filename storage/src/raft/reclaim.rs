@@ -20,6 +20,19 @@ pub(crate) struct Usage {
     pub(crate) live: u64,
 }
 
+impl Usage {
+    /// Returns whether compaction empties the segment: less than half of it is live data, or less than three quarters on
+    /// a full disk.
+    fn is_sparse(self, is_full: bool) -> bool {
+        self.live < self.length / 4 * if is_full { 3 } else { 2 }
+    }
+
+    /// Returns the disk space that the segment's data needs once compaction has caught up.
+    pub(crate) fn kept_bytes(self) -> u64 {
+        if self.is_sparse(false) { self.live } else { self.length }
+    }
+}
+
 /// The state of a replica's disk.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Budget {
@@ -44,10 +57,7 @@ impl Budget {
     /// Plans a compaction pass over the segments that no Raft log needs. The emptiest segments are compacted
     /// first.
     pub(crate) fn plan(&self, segments: &BTreeMap<u64, Usage>) -> Plan {
-        // Compact a segment if less than half of it is live data, or less than three quarters on a full disk.
-        let live_quarters = if self.is_full { 3 } else { 2 };
-        let is_sparse = |usage: &Usage| usage.live < usage.length / 4 * live_quarters;
-        let mut sparse: Vec<_> = segments.iter().filter(|(_, usage)| is_sparse(usage)).collect();
+        let mut sparse: Vec<_> = segments.iter().filter(|(_, usage)| usage.is_sparse(self.is_full)).collect();
         sparse.sort_by_key(|(_, usage)| usage.live);
         let mut movable = self.movable_bytes();
         let mut plan = Plan::default();

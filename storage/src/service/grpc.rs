@@ -2,6 +2,7 @@
 
 use crate::service::listing::LISTED_BYTES;
 use crate::service::recordings::{describe, read_manifest, recording_row};
+use crate::service::status::disk_usage;
 use crate::service::{ReplyStream, StoreService, hash, internal, origin, recording_id};
 use crate::state::apply::{ADDRESS_BYTES_MAX, CommandOutcome, TOKEN_BYTES_MAX};
 use crate::state::command::Command;
@@ -14,7 +15,7 @@ use heddle_proto::manifest::MANIFEST_BYTES_MAX;
 use heddle_proto::v1::log_store_server::LogStore;
 use heddle_proto::{v1, wire};
 use heddle_store::wire::{
-    Attempt, BULK_BYTES_MAX, DETACHED_KEY, RESUME_KEY, SEARCH_MAX, TrashScope, clock_of,
+    Attempt, BULK_BYTES_MAX, DETACHED_KEY, DiskUsage, RESUME_KEY, SEARCH_MAX, TrashScope, clock_of,
 };
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -388,8 +389,15 @@ impl LogStore for StoreService {
         Ok(Response::new(reply))
     }
 
-    async fn replicas(&self, _: Request<v1::ReplicasRequest>) -> Result<Response<v1::ReplicasReply>, Status> {
-        self.members.handle_replicas().await
+    async fn replicas(
+        &self,
+        request: Request<v1::ReplicasRequest>,
+    ) -> Result<Response<v1::ReplicasReply>, Status> {
+        let mut reply = self.members.handle_replicas().await?;
+        if DiskUsage::of(request.metadata()).is_some() {
+            disk_usage(&self.reader.segments, &self.catalog).map_err(internal)?.add_to(reply.metadata_mut());
+        }
+        Ok(reply)
     }
 
     async fn set_member(

@@ -1,6 +1,9 @@
 //! Reports the status of this replica, its shards and its peers, and prepares changes to the membership.
 
+use crate::error::Error;
+use crate::journal::Segments;
 use crate::raft::addresses::Addresses;
+use crate::raft::reclaim::Usage;
 use crate::service::internal;
 use crate::service::shards::Shards;
 use crate::state::catalog::Catalog;
@@ -8,9 +11,23 @@ use crate::state::command::Command;
 use crate::state::schema::DesiredState;
 use bytes::Bytes;
 use heddle_proto::{v1, wire};
-use heddle_store::wire::{CLOCK_KEY, STAMP_KEY};
+use heddle_store::wire::{CLOCK_KEY, DiskUsage, STAMP_KEY};
 use std::sync::Arc;
 use tonic::{Response, Status};
+
+/// Measures this replica's disk. Space that compaction is about to free does not count as used, because a policy would
+/// otherwise evict more recordings while it waits for that.
+pub(crate) fn disk_usage(segments: &Segments, catalog: &Catalog) -> Result<DiskUsage, Error> {
+    let live = catalog.live();
+    let usage = |(number, length)| Usage { length, live: live.get(&number).copied().unwrap_or(0) };
+    let kept: u64 = segments.lengths().into_iter().map(usage).map(Usage::kept_bytes).sum();
+    let used = segments.used_bytes()?;
+    Ok(DiskUsage {
+        used_bytes: (used + kept).saturating_sub(segments.total_bytes()),
+        total_bytes: used + segments.free_bytes()?,
+        live_bytes: live.values().sum(),
+    })
+}
 
 /// The replicas of the cluster, as this replica knows them.
 pub(crate) struct Members {

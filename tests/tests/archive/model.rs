@@ -40,6 +40,8 @@ enum Step {
     Backup,
     /// A policy archives one recording, and then sweeps and compacts the archive.
     PolicyPush,
+    /// A policy archives one recording to free the disk, preferably from the trash, while its regular run sweeps.
+    DiskPush,
     PolicyExpire,
     PolicyBackup,
     /// Sets one of the standing policies, which overlap.
@@ -83,7 +85,8 @@ use Step::*;
 
 /// Fixed sequences of steps, called episodes. In each, an operator accident precedes the commands that it
 /// could break. Every run includes each episode once.
-const EPISODES: [&[Step]; 15] = [
+const EPISODES: [&[Step]; 16] = [
+    &[AllowDeletes, Resync, Expose, DiskPush, Sweep, TakeOver, Record, Crash, DiskPush, Purge, Sweep],
     &[AllowDeletes, RecordInTwoParts, Compact, UndeleteEachAndCompact, UndeleteAll, Compact],
     &[AllowDeletes, CopyCluster, Record, Push, Backup, RollBack, Sweep, Backup, Resync],
     &[Record, Push, Hold, TakeOver, Expire, Sweep],
@@ -115,7 +118,8 @@ const EPISODES: [&[Step]; 15] = [
 
 /// The individual steps that are chosen at random between the fixed sequences in [`EPISODES`]. A step that is
 /// listed more than once is chosen more often.
-const SINGLE_STEPS: [Step; 38] = [
+const SINGLE_STEPS: [Step; 39] = [
+    DiskPush,
     Record,
     Record,
     Push,
@@ -208,6 +212,7 @@ impl Model {
             Compact => self.clean_up(&["archive", "compact", "--level", "1"]).await,
             Backup => self.backup().await,
             PolicyPush => self.push_by_policy().await,
+            DiskPush => self.push_for_disk().await,
             PolicyExpire => self.expire_by_policy().await,
             PolicyBackup => self.backup_by_policy().await,
             EditPolicy => self.edit_policy().await,

@@ -428,7 +428,7 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "policy set",
-        effective: "--selector --every --verify --audit --archive-after --max-local-size --delete-after \
+        effective: "--selector --every --verify --audit --archive-after --max-local-size --max-disk --delete-after \
             --max-delete --grace --compact --backup --verify-backup-every --priority --dry-run",
         rules: &[],
     },

@@ -90,7 +90,7 @@ pub async fn run(cluster: &Cluster, wanted: Vec<PolicySpec>, options: Options, f
             check(cluster, policy).await.with_context(context)?;
         }
         if action != Action::Unchanged || options.dry_run {
-            let plan = policies.plan_among(policy, &afterwards).await.with_context(context)?;
+            let plan = policies.plan_spec(policy, Some(&afterwards)).await.with_context(context)?;
             if !options.dry_run {
                 warn_about_overlaps(policy, &plan);
             }

@@ -12,8 +12,8 @@ use std::path::Path;
 /// The maximum size of a policy file. A larger file is refused.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 /// The keys of a policy.
-const KEYS: &str = "name, selector, every, verify, audit, archiveAfter, maxLocalSize, deleteAfter, maxDelete, grace, \
-                    compact, backup, verifyBackupEvery, priority";
+const KEYS: &str = "name, selector, every, verify, audit, archiveAfter, maxLocalSize, maxDisk, deleteAfter, maxDelete, \
+                    grace, compact, backup, verifyBackupEvery, priority";
 
 /// Reads and validates the policies in a file, or in standard input if the path is `-`.
 pub fn read(path: &Path) -> Result<Vec<PolicySpec>> {
@@ -88,6 +88,7 @@ fn set(settings: &mut PolicySettings, key: &str, text: &str) -> Result<()> {
         "audit" => settings.audit = Some(text.parse()?),
         "archiveAfter" => settings.archive_after = Some(text.parse()?),
         "maxLocalSize" => settings.max_local_size = Some(nonzero_size(text)?),
+        "maxDisk" => settings.max_disk = Some(text.parse()?),
         "deleteAfter" => settings.delete_after = Some(text.parse()?),
         "maxDelete" => settings.max_delete = Some(text.parse()?),
         "grace" => settings.grace = Some(unambiguous_seconds(text)?),

@@ -20,7 +20,7 @@ pub async fn run(cluster: &Cluster, command: RunPolicy, format: Format) -> Resul
     let confirmed = command.confirm_delete.unwrap_or(0);
     let mut details = policies.find_details(name).await?;
     if command.dry_run {
-        let mut plan = policies.plan(&details.policy).await?;
+        let mut plan = policies.plan_spec(&details.spec(), None).await?;
         // The coordinator's plan ignores --confirm-delete, and does not name another policy whose limit applies.
         if let Some(rule) = details.retention() {
             let rules = exposure::retentions(cluster).await?;

@@ -26,10 +26,10 @@ pub async fn run(cluster: &Cluster, policy: PolicySpec, is_dry_run: bool, format
     check(cluster, &policy).await?;
     exposure::warn_about_policies(cluster, &stored, &[&policy], &[], is_dry_run).await?;
     if is_dry_run {
-        return print_plan(&policy, &policies.plan(&policy).await?, format).map(|()| OK);
+        return print_plan(&policy, &policies.plan_spec(&policy, None).await?, format).map(|()| OK);
     }
     if policy.delete_after_seconds.is_some() {
-        warn_about_overlaps(&policy, &policies.plan(&policy).await?);
+        warn_about_overlaps(&policy, &policies.plan_spec(&policy, None).await?);
     }
     let view = policies.set_spec(&policy, None).await?;
     if old.is_some_and(|old| old.owner.is_some()) {
@@ -67,7 +67,7 @@ pub fn to_policy(name: String, settings: PolicySettings) -> Result<PolicySpec> {
         );
         return Err(coded(USAGE, text));
     }
-    let mut policy = Policy {
+    let policy = Policy {
         name,
         selector: settings.selector.map(|selector| selector.to_string()),
         every_seconds: 0,
@@ -82,12 +82,14 @@ pub fn to_policy(name: String, settings: PolicySettings) -> Result<PolicySpec> {
         verify_backup_every_seconds: settings.verify_backup_every.map(u64::from),
         priority: settings.priority.unwrap_or(PRIORITY),
     };
+    let mut policy =
+        PolicySpec::new(policy, settings.grace).with_max_disk(settings.max_disk.map(|percent| percent.0));
     let is_hourly =
         policy.verify || policy.archives() || policy.delete_after_seconds.is_some() || policy.compact;
     let default_interval = if is_hourly { HOUR_SECONDS } else { 24 * HOUR_SECONDS };
-    policy.every_seconds = settings.every.map_or(default_interval, u64::from);
+    policy.policy.every_seconds = settings.every.map_or(default_interval, u64::from);
     policy.validate().map_err(|error| coded(USAGE, error.to_string()))?;
-    Ok(PolicySpec::new(policy, settings.grace))
+    Ok(policy)
 }
 
 /// Fails if the cluster is the embedded one.

@@ -1,9 +1,9 @@
 //! Watches the archive's state, so that a lost archive is noticed even if no work uses it.
 
 use super::{INTERVAL, Metric, Metrics, Point};
+use crate::service::archive_state::probe_archive_state;
 use crate::service::stored_notes::archive_settings;
 use heddle_archive::Settings;
-use heddle_proto::v1;
 use std::time::{Duration, Instant};
 
 /// The states that `heddle get archives` shows.
@@ -29,7 +29,7 @@ impl Metrics {
                 *self.archive_state.lock() = None;
             }
             if settings.is_some() {
-                let current = self.probe_archive_state().await;
+                let current = probe_archive_state(&self.store, PROBE_TIMEOUT).await;
                 points.extend(STATES.map(|state| {
                     Point::new(Metric::ArchiveState, u64::from(current == state)).with("state", state)
                 }));
@@ -38,16 +38,5 @@ impl Metrics {
             publish(points);
             last = Some((settings, Instant::now()));
         }
-    }
-
-    /// Returns the state that the first answering replica sees. The coordinator itself may have no credentials.
-    async fn probe_archive_state(&self) -> String {
-        for address in self.store.addresses() {
-            let request = v1::ProbeArchiveRequest::default();
-            if let Ok(Some(reply)) = self.store.probe_archive(&address, request, PROBE_TIMEOUT).await {
-                return reply.state;
-            }
-        }
-        "unknown".into()
     }
 }

@@ -1,15 +1,15 @@
 //! Converts the view of a policy to the values of its metrics.
 
 use super::{Metric, Point};
-use heddle_proto::policy::{Policy, Run, RunResult, Step};
-use heddle_proto::view::{PolicyDetails, PolicyView};
+use heddle_proto::policy::{PolicySpec, Run, RunResult, Step};
+use heddle_proto::view::PolicyDetails;
 
 const STATES: [&str; 4] = ["waiting", "running", "paused", PolicyDetails::UNREADABLE];
 const RESULTS: [RunResult; 4] = [RunResult::Ok, RunResult::Cancelled, RunResult::Failed, RunResult::Stopped];
 
 /// Returns the values of all metrics of one policy.
-pub(super) fn points(view: &PolicyView) -> Vec<Point> {
-    let policy = &view.policy;
+pub(super) fn points(view: &PolicyDetails) -> Vec<Point> {
+    let policy = &view.spec();
     let point = |metric, value| Point::new(metric, value).with("policy", &policy.name);
     let mut points = vec![point(Metric::PolicyInterval, policy.every_seconds)];
     for state in STATES {
@@ -35,7 +35,7 @@ pub(super) fn points(view: &PolicyView) -> Vec<Point> {
 }
 
 /// Returns whether the step should succeed once in each of the policy's intervals.
-fn is_in_every_run(policy: &Policy, step: Step) -> bool {
+fn is_in_every_run(policy: &PolicySpec, step: Step) -> bool {
     match step {
         Step::SaveResults | Step::Sweep | Step::VerifyBackup => false,
         Step::Compact => !policy.archives(),
@@ -58,7 +58,7 @@ fn last_run_before_added(runs: &[Run], step: Step) -> Option<u64> {
 mod tests {
     use super::*;
     use crate::policies::Record;
-    use heddle_proto::policy::StepReport;
+    use heddle_proto::policy::{Policy, StepReport};
 
     fn run(record: &mut Record, result: RunResult, seconds: u64) {
         record.start_run(0, seconds * 1000);
@@ -71,7 +71,7 @@ mod tests {
         let is_wanted = |point: &Point| {
             point.metric == Metric::PolicyWaitingSince && point.labels[1].value.as_str() == "backup"
         };
-        points(&record.view(0)).into_iter().find(is_wanted).unwrap().value
+        points(&record.details(0)).into_iter().find(is_wanted).unwrap().value
     }
 
     #[test]

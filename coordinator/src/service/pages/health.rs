@@ -151,8 +151,9 @@ fn policies(views: &[PolicyDetails]) -> Health {
         Health::new("Policies", level, format!("{succeeded} of {} succeeded in their last run", views.len()));
     for view in views {
         let name = &view.policy.name;
-        let last_error =
-            view.runs.last().and_then(|run| run.steps.iter().find_map(|step| step.error.as_deref()));
+        let last_runs =
+            view.runs.last().into_iter().chain(view.disk_runs.iter().rfind(|run| run.result.is_some()));
+        let last_error = last_runs.flat_map(|run| &run.steps).find_map(|step| step.error.as_deref());
         match view.result {
             _ if view.state == PolicyDetails::UNREADABLE => {
                 health.add_problem(Level::Failing, format!("{name} is unreadable"))

@@ -19,6 +19,7 @@ use heddle_proto::view::{RecordingView, View};
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
+use heddle_store::wire::TrashScope;
 use serde::Serialize;
 use std::fmt;
 use std::str::FromStr;
@@ -152,7 +153,9 @@ impl RecordingPages {
             ..Default::default()
         };
         let mut candidates =
-            Candidates::search(&self.store, &selector, search, unix_ms()).await.map_err(store_unavailable)?;
+            Candidates::search(&self.store, &selector, search, TrashScope::Excluded, unix_ms())
+                .await
+                .map_err(store_unavailable)?;
         let mut unreadable = vec![];
         let mut searched = 0;
         let mut found = 0;

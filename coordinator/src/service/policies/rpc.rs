@@ -5,6 +5,7 @@
 
 use super::backup_location::check_backup_location;
 use super::{Policies, not_found, parse_record, unreadable};
+use crate::policies::disk::Excess;
 use crate::policies::{POLICIES_MAX, Record};
 use crate::service::stored_notes::archive_settings;
 use heddle_coordinator_client::policies::{ASSUMED_POLICIES_KEY, IDEMPOTENCY_KEY};
@@ -33,7 +34,7 @@ fn parse_policy(json: &[u8]) -> Result<PolicySpec, Status> {
 }
 
 /// Parses the JSON of a `PlanPolicyRequest` into the policy, and the policies to assume in place of the stored ones.
-fn parse_plan_request(json: &[u8]) -> Result<(Policy, Option<Vec<Policy>>), Status> {
+fn parse_plan_request(json: &[u8]) -> Result<(PolicySpec, Option<Vec<Policy>>), Status> {
     let invalid =
         |error: serde_json::Error| Status::invalid_argument(format!("cannot parse the policy: {error}"));
     let mut settings: Map<String, Value> = serde_json::from_slice(json).map_err(invalid)?;
@@ -42,12 +43,12 @@ fn parse_plan_request(json: &[u8]) -> Result<(Policy, Option<Vec<Policy>>), Stat
     if assumed.as_ref().is_some_and(|all| all.len() > POLICIES_MAX) {
         return Err(Status::invalid_argument(too_many()));
     }
-    Ok((parse_policy(&to_json(&settings))?.policy, assumed))
+    Ok((parse_policy(&to_json(&settings))?, assumed))
 }
 
 impl Policies {
     /// Checks that a policy can run in this cluster, next to the policies `others`.
-    async fn check_policy(&self, policy: &Policy, others: &[Record]) -> Result<(), Status> {
+    async fn check_policy(&self, policy: &PolicySpec, others: &[Record]) -> Result<(), Status> {
         let archive = archive_settings(&self.store).await?;
         if archive.is_none() && (policy.archives() || policy.compact) {
             return Err(Status::failed_precondition(
@@ -144,10 +145,14 @@ impl Service for Policies {
         }
         all.retain(|record| record.policy.name != policy.name);
         self.check_policy(&policy, &all).await?;
-        all.push(assume(policy.clone()));
+        all.push(assume(policy.policy.clone()));
+        let excess = match policy.max_disk_percent {
+            Some(percent) => Excess::of(&self.measure_disks().await, percent, None),
+            None => None,
+        };
         let retentions = Vec::from_iter(all.iter().filter_map(Record::retention));
         Ok(Response::new(v1::PlanPolicyReply {
-            plan: to_json(&self.selection().dry_run(&policy, &retentions).await?),
+            plan: to_json(&self.selection().dry_run(&policy, &retentions, excess).await?),
         }))
     }
 

@@ -3,6 +3,7 @@
 //! A step reads only the part of the store's index in which recordings can be due, one page at a time, and keeps a few
 //! bytes for each one that is.
 
+use crate::policies::disk::Excess;
 use crate::service::jobs::Jobs;
 use crate::service::store_unavailable;
 use crate::service::stored_notes::{add_replay_results, notes_about};
@@ -15,6 +16,7 @@ use heddle_link::clock::unix_ms;
 use heddle_proto::archive::{AUDITED_NOTES, AuditAttempt};
 use heddle_proto::policy::Policy;
 use heddle_proto::policy::expiry::{Expired, Expiry, Retention, Tally, needs_replay_results};
+use heddle_proto::recovery::INCOMPLETE;
 use heddle_proto::run::TEMPLATE;
 use heddle_proto::selector::Selector;
 use heddle_proto::verification::VerificationState;
@@ -22,7 +24,7 @@ use heddle_proto::view::{PolicyOverlapView, PolicyPlanView, RecordingView, View}
 use heddle_proto::wire::{JobKind, RecordingState};
 use heddle_proto::{Hash, RecordingId, v1};
 use heddle_store::StoreClient;
-use heddle_store::wire::SEARCH_MAX;
+use heddle_store::wire::{SEARCH_MAX, TrashScope};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -114,8 +116,19 @@ impl Selection {
         search: v1::SearchRequest,
         with_results: bool,
     ) -> Result<Scan<'_>, Status> {
-        let candidates =
-            Candidates::search(&self.store, &selector, search, self.now).await.map_err(store_unavailable)?;
+        self.scan_in(TrashScope::Excluded, selector, search, with_results).await
+    }
+
+    async fn scan_in(
+        &self,
+        trash: TrashScope,
+        selector: Selector,
+        search: v1::SearchRequest,
+        with_results: bool,
+    ) -> Result<Scan<'_>, Status> {
+        let candidates = Candidates::search(&self.store, &selector, search, trash, self.now)
+            .await
+            .map_err(store_unavailable)?;
         Ok(Scan { selection: self, selector, candidates, with_results })
     }
 
@@ -274,6 +287,37 @@ impl Selection {
         Ok(due)
     }
 
+    /// Returns the oldest recordings on the replicas' disks that make up `excess`, oldest first. This includes the trash,
+    /// which could otherwise fill the disks.
+    pub(super) async fn choose_for_disk(
+        &self,
+        policy: &Policy,
+        excess: Excess,
+    ) -> Result<Vec<RecordingId>, Status> {
+        let search = v1::SearchRequest { unsettled: true, ..Default::default() };
+        let mut scan = self.scan_in(TrashScope::Included, selector_of(policy)?, search, false).await?;
+        let mut local = vec![];
+        while let Some(page) = scan.next_page().await? {
+            let is_local =
+                |one: &&Selected| one.recording.row.archived.as_ref().is_none_or(|copy| !copy.shelved);
+            let is_whole = |one: &&Selected| !one.recording.manifest.labels.contains_key(INCOMPLETE);
+            local.extend(page.iter().filter(is_local).filter(is_whole).map(|selected| selected.view.id));
+        }
+        local.reverse();
+        let mut costs = Costs::default();
+        let mut due = vec![];
+        for ids in local.chunks(SEARCH_MAX) {
+            for recording in self.read(ids).await? {
+                if costs.total.local >= excess.bytes && due.len() as u64 >= excess.recordings {
+                    return Ok(due);
+                }
+                costs.add(&self.store, &recording.row).await.map_err(store_unavailable)?;
+                due.push(recording.id());
+            }
+        }
+        Ok(due)
+    }
+
     /// Returns the sample of the audit that started at `started_unix_ms`, and whether each recording is archived. If that
     /// audit has already recorded its attempts, they are the sample.
     pub(super) async fn choose_for_audit(
@@ -303,11 +347,13 @@ impl Selection {
         Ok(if chosen.is_empty() { audit_sample(candidates, sample) } else { chosen })
     }
 
-    /// Returns the work that a run of the policy would do now, if all policies had the rules `policies`.
+    /// Returns the work that a run of the policy would do now, if all policies had the rules `policies`. With an
+    /// `excess`, includes the work of a disk run.
     pub(super) async fn dry_run(
         &self,
         policy: &Policy,
         policies: &[Retention],
+        excess: Option<Excess>,
     ) -> Result<PolicyPlanView, Status> {
         let rule = policies.iter().find(|rule| rule.name() == policy.name);
         let others =
@@ -349,8 +395,14 @@ impl Selection {
                 self.measure(&Vec::from_iter(recordings.into_iter().map(|(id, _)| id))).await?;
             plan.delete_bytes = costs.total.local + costs.total.archive_only;
         }
+        let mut archived = match excess {
+            Some(excess) => self.choose_for_disk(policy, excess).await?,
+            None => vec![],
+        };
+        deleted.extend(&archived);
+        archived.extend(self.choose_for_archive(policy, &deleted).await?);
         let costs;
-        (plan.archive, costs) = self.measure(&self.choose_for_archive(policy, &deleted).await?).await?;
+        (plan.archive, costs) = self.measure(&archived).await?;
         plan.archive_bytes = costs.total.local;
         Ok(plan)
     }

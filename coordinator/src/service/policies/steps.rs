@@ -3,7 +3,7 @@
 use super::backup_location::check_backup_location;
 use super::selection::Selection;
 use super::{ActiveStep, POLL_INTERVAL, Policies, wait_for_change};
-use crate::policies::{Record, batch_id, must_wait_for, waiting_reason};
+use crate::policies::{DISK_STEP, Record, batch_id, must_wait_for, waiting_reason};
 use crate::service::planner::waiting_builds;
 use crate::service::stored::{batch_row, stored_results};
 use crate::service::stored_notes::{archive_settings, row_key};
@@ -40,7 +40,7 @@ impl StepBatch {
         StepBatch { spec: JobSpec::Replay { spans: 0 }, entries }
     }
 
-    fn archive(step: ArchiveStep, recordings: impl IntoIterator<Item = RecordingId>) -> StepBatch {
+    pub(super) fn archive(step: ArchiveStep, recordings: impl IntoIterator<Item = RecordingId>) -> StepBatch {
         let entries = recordings.into_iter().take(JOBS_MAX).map(Entry::for_archive_by_id);
         StepBatch { spec: JobSpec::Archive(step), entries: entries.collect() }
     }
@@ -56,7 +56,11 @@ impl StepBatch {
 
 impl ActiveStep {
     pub(super) fn batch_id(&self) -> String {
-        batch_id(&self.policy.name, self.run_started_unix_ms, self.step)
+        batch_id(&self.policy.name, self.run_started_unix_ms, self.name())
+    }
+
+    fn name(&self) -> &'static str {
+        if self.is_for_disks { DISK_STEP } else { self.step.as_str() }
     }
 }
 
@@ -128,7 +132,7 @@ impl Policies {
                 let (mut unverified, next) = selection.choose_for_verification(policy, resume_at).await?;
                 if unverified.len() <= JOBS_MAX {
                     let move_on = |record: &mut Record, _| {
-                        if record.policy == *policy {
+                        if record.spec() == *policy {
                             record.verified_until = Some(next);
                         }
                     };
@@ -199,8 +203,13 @@ impl Policies {
         // The next run handles the rest.
         entries.truncate(JOBS_MAX);
         let work = Work { user: USER.into(), priority: active.policy.priority, ..Work::new(spec) };
-        let mut plan = work.batch_plan(format!("policy {}: {}", active.policy.name, active.step));
+        let mut plan = work.batch_plan(format!("policy {}: {}", active.policy.name, active.name()));
         plan.id = active.batch_id();
+        if active.is_for_disks {
+            // Users' work must not keep the disks full, and a large backlog must not stop users' work.
+            plan.priority = i32::MAX;
+            plan.slots = (self.jobs.scheduler().expected_slots(self.jobs.now()) / 2).max(1) as u32;
+        }
         let messages = batch_messages(&plan, entries);
         // `start_batch` reports an invalid batch.
         let builds = Batch::new(&messages, 0).map(|batch| waiting_builds(&batch)).unwrap_or_default();

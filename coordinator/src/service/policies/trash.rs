@@ -154,10 +154,11 @@ impl Trash {
         if self.policies.has_copies().await? {
             let policy = Policy { name: PURGE.into(), ..Policy::default() };
             let active = ActiveStep {
-                policy,
+                policy: policy.into(),
                 run_started_unix_ms: unix_ms(),
                 confirmed_deletions: 0,
                 step: Step::Delete,
+                is_for_disks: false,
             };
             let checks = StepBatch::maintenance(Maintenance::CheckLabels, due.keys().copied());
             if !self.policies.start_step_batch(&active, checks).await? {

@@ -2,6 +2,7 @@
 
 use super::{Client, Route, StoreClient, StoreError};
 use crate::replica_id;
+use crate::wire::DiskUsage;
 use heddle_link::boxed;
 use heddle_link::channel::{is_certificate_error, is_denied};
 use heddle_proto::wire::{DesiredState, ReplicaRole};
@@ -90,6 +91,23 @@ impl StoreClient {
         rows.sort_by_key(|row| (row.id, row.role == ReplicaRole::Unreachable));
         rows.dedup_by_key(|row| row.id);
         (rows, refusals)
+    }
+
+    /// Measures the disks of the replicas that answer.
+    #[boxed]
+    pub async fn disk_usage(&self) -> Vec<DiskUsage> {
+        let mut disks = vec![];
+        for row in self.replicas().await {
+            let is_member = row.role != ReplicaRole::Unreachable && row.wish != DesiredState::Removed;
+            let (true, Ok(mut client)) = (is_member, self.at(&row.address)) else { continue };
+            let mut request = tonic::Request::new(v1::ReplicasRequest {});
+            DiskUsage::default().add_to(request.metadata_mut());
+            if let Some(Ok(reply)) = self.within(&row.address, STATUS_TIMEOUT, client.replicas(request)).await
+            {
+                disks.extend(DiskUsage::of(reply.metadata()));
+            }
+        }
+        disks
     }
 
     /// Sets the desired state of a replica: `member`, `drained` or `removed`.

@@ -2,7 +2,7 @@
 
 use super::expected::Model;
 use super::world::BACKUP_URL;
-use heddle_proto::policy::{Run, RunResult, Step, StepReport};
+use heddle_proto::policy::{Policy, PolicySpec, Run, RunResult, Step, StepReport};
 
 fn report(run: &Run, step: Step) -> &StepReport {
     run.steps.iter().find(|report| report.step == step).unwrap()
@@ -11,8 +11,31 @@ fn report(run: &Run, step: Step) -> &StepReport {
 impl Model {
     pub async fn push_by_policy(&mut self) {
         let Some((index, name)) = self.choose() else { return };
-        let (run, has_crashed) =
-            self.world.run_policy(&format!("-l name={name} --archive-after 1d --compact")).await;
+        self.push_with(index, &format!("-l name={name} --archive-after 1d --compact")).await;
+    }
+
+    pub async fn push_for_disk(&mut self) {
+        let policies = self.world.client.policies().unwrap();
+        let candidates = self.in_trash.iter().rev().chain(self.in_cluster.iter().rev());
+        for index in Vec::from_iter(candidates.copied()) {
+            let selector = format!("name={}", self.recordings[index].name);
+            let policy = Policy {
+                name: "model".into(),
+                selector: Some(selector.clone()),
+                every_seconds: 1,
+                ..Policy::default()
+            };
+            let plan =
+                policies.plan_spec(&PolicySpec::from(policy).with_max_disk(Some(1)), None).await.unwrap();
+            if !plan.archive.is_empty() {
+                return self.push_with(index, &format!("-l {selector} --max-disk 1%")).await;
+            }
+        }
+    }
+
+    async fn push_with(&mut self, index: usize, options: &str) {
+        let name = self.recordings[index].name.clone();
+        let (run, has_crashed) = self.world.run_policy(options).await;
         let report = report(&run, Step::Archive);
         assert!(
             report.result == RunResult::Ok || has_crashed || !self.is_healthy(index),

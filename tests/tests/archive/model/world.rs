@@ -136,8 +136,15 @@ impl World {
             self.crash_after.take().map(|requests_left| Crash { requests_left, process: None });
         let arguments = Vec::from_iter(["policy", "set", "model"].into_iter().chain(options.split(' ')));
         self.heddle_without_crash(&arguments).expect(0);
-        let run =
-            until("the policy's run to end", async || policies.find("model").await.unwrap().runs.pop()).await;
+        let run = until("the policy's run to end", async || {
+            let mut details = policies.find_details("model").await.unwrap();
+            let regular = details.view.runs.pop()?;
+            match details.max_disk_percent {
+                Some(_) => details.disk_runs.pop().filter(|run| run.result.is_some()),
+                None => Some(regular),
+            }
+        })
+        .await;
         policies.delete("model").await.unwrap();
         let mut state = self.google.state();
         let has_crashed = state.crash.take().is_some_and(|crash| crash.requests_left == 0);

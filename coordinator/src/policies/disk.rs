@@ -1,0 +1,89 @@
+//! Decides how much a policy archives when the replicas' disks pass its threshold.
+
+use heddle_proto::policy::Run;
+use heddle_store::wire::DiskUsage;
+
+/// A run frees space down to this percentage of the threshold, so that the next recording does not start another run.
+const TARGET_PERCENT: u128 = 90;
+
+/// The least that a run archives. It takes the oldest recordings until it has both amounts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Excess {
+    /// The size of the recordings.
+    pub bytes: u64,
+    /// The number of recordings.
+    pub recordings: u64,
+}
+
+impl Excess {
+    /// Returns the excess of the disk that is furthest above `percent`, or `None` if none is above it. `previous` is the
+    /// last run, if the disks have stayed above the threshold since it started.
+    pub fn of(disks: &[DiskUsage], percent: u8, previous: Option<&Run>) -> Option<Excess> {
+        let excess = |disk: &DiskUsage| {
+            let limit = u128::from(disk.total_bytes) * u128::from(percent) / 100;
+            (u128::from(disk.used_bytes) > limit)
+                .then(|| disk.used_bytes - (limit * TARGET_PERCENT / 100) as u64)
+        };
+        let bytes = disks.iter().filter_map(excess).max()?;
+        // Reach past old recordings that cannot be archived, and past those that free little because newer ones share
+        // their files.
+        let tried: u64 =
+            previous.iter().flat_map(|run| &run.steps).map(|step| step.succeeded + step.failed).sum();
+        Some(Excess { bytes, recordings: 2 * tried })
+    }
+}
+
+/// Returns the usage of each disk once its replica has caught up. A replica that was down still holds data that the
+/// others have evicted, and archiving more would not free that.
+pub fn discount_stale_data(mut disks: Vec<DiskUsage>) -> Vec<DiskUsage> {
+    disks.sort_by_key(|disk| disk.live_bytes);
+    let median = disks.get(disks.len() / 2).map_or(0, |disk| disk.live_bytes);
+    for disk in &mut disks {
+        disk.used_bytes = disk.used_bytes.saturating_sub(disk.live_bytes.saturating_sub(median));
+    }
+    disks
+}
+
+/// Returns the percentage of the fullest disk that is in use, rounded up as `df` does.
+pub fn used_percent(disks: &[DiskUsage]) -> Option<u8> {
+    let percent =
+        |disk: &DiskUsage| (u128::from(disk.used_bytes) * 100).div_ceil(disk.total_bytes.max(1).into());
+    disks.iter().map(|disk| percent(disk).min(100) as u8).max()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use heddle_proto::policy::{Step, StepReport};
+
+    fn disk(used_bytes: u64, total_bytes: u64) -> DiskUsage {
+        DiskUsage { used_bytes, total_bytes, live_bytes: used_bytes }
+    }
+
+    #[test]
+    fn fullest_disk_decides_how_much_is_archived() {
+        let bytes = |disks: &[DiskUsage]| Excess::of(disks, 50, None).map(|excess| excess.bytes);
+        assert_eq!(bytes(&[]), None);
+        assert_eq!(bytes(&[disk(500, 1000), disk(500, 4000)]), None);
+        assert_eq!(bytes(&[disk(501, 1000), disk(501, 4000)]), Some(51));
+        assert_eq!(bytes(&[disk(600, 1000), disk(3000, 4000)]), Some(1200));
+        assert_eq!(used_percent(&[disk(501, 1000), disk(501, 4000)]), Some(51));
+    }
+
+    #[test]
+    fn run_that_did_not_suffice_makes_the_next_one_larger() {
+        let steps = vec![StepReport { succeeded: 3, failed: 2, ..StepReport::new(Step::Archive) }];
+        let excess = Excess::of(&[disk(550, 1000)], 50, Some(&Run { steps, ..Run::default() }));
+        assert_eq!(excess, Some(Excess { bytes: 100, recordings: 10 }));
+    }
+
+    #[test]
+    fn replica_that_lags_does_not_change_the_usage() {
+        let percent =
+            |used: [u64; 3]| used_percent(&discount_stale_data(used.map(|used| disk(used, 100)).into()));
+        assert_eq!(percent([90, 40, 40]), Some(40));
+        assert_eq!(percent([60, 0, 60]), Some(60));
+        let shared = DiskUsage { used_bytes: 80, ..disk(40, 100) };
+        assert_eq!(used_percent(&discount_stale_data(vec![disk(40, 100), shared, disk(40, 100)])), Some(80));
+    }
+}
