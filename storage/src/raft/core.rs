@@ -239,7 +239,7 @@ impl Core {
                 let Some(group) = self.groups.get_mut(id as usize) else { return Ok(()) };
                 let Some(fetch) = &mut group.fetch else { return Ok(()) };
                 let serial = fetch.serial;
-                if let Some(frames) = fetch.take(page) {
+                if let Some(frames) = fetch.take(page, &self.catalog) {
                     let count = frames.len();
                     let marks = vec![(WriteToken::Page { group: id, serial }, count)];
                     self.write(frames, marks);

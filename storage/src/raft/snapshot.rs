@@ -1,13 +1,14 @@
 //! Transfers a Raft snapshot, which consists of a group's rows and all journal data that they point at.
 //!
 //! The leader keeps a copy of the rows as of one applied index. The follower pulls the rows and their data
-//! page by page, and writes the data to its own journal. It passes the snapshot to Raft only after everything
-//! is durable, so it never counts toward a majority for data that it does not have.
+//! page by page, and writes the data that it lacks to its own journal. It passes the snapshot to Raft only after
+//! everything is durable, so it never counts toward a majority for data that it does not have.
 
 use crate::error::Error;
 use crate::journal::{Frame, Location, bulk_frame};
 use crate::raft::log::EntryId;
 use crate::raft::{Envelope, Page, PageRow};
+use crate::state::catalog::Catalog;
 use crate::state::checkpoint::checkpoint_frames;
 use crate::state::rows::Row;
 use crate::state::schema::{GroupRow, journal_locations, relocated};
@@ -143,6 +144,8 @@ pub struct Fetch {
     pub rows: Vec<Row>,
     /// The rows whose data is currently being written to the journal.
     pub writing: Vec<PageRow>,
+    /// For each part of those rows, its location if the journal already has it.
+    present: Vec<Option<Location>>,
     /// The tick at which the last page was requested.
     requested_at: u64,
     total: Option<u64>,
@@ -156,7 +159,16 @@ impl Fetch {
     pub fn new(message: Message, serial: u64) -> Fetch {
         let rows = vec![];
         let writing = vec![];
-        Fetch { message, rows, writing, requested_at: 0, total: None, is_installing: false, serial }
+        Fetch {
+            message,
+            rows,
+            writing,
+            present: vec![],
+            requested_at: 0,
+            total: None,
+            is_installing: false,
+            serial,
+        }
     }
 
     /// Returns whether all pages have arrived and the snapshot is being written and passed to Raft.
@@ -180,9 +192,12 @@ impl Fetch {
         Some(Envelope::Pull { group, index: self.at().index, from: self.rows.len() as u64 })
     }
 
-    /// Accepts a page and returns the frames that store its data. Returns `None` if the page is not the
+    /// Accepts a page and returns the frames that store its new data. Returns `None` if the page is not the
     /// expected one, or is damaged.
-    pub fn take(&mut self, page: Page) -> Option<Vec<Frame>> {
+    ///
+    /// The data that `catalog` already has stays where it is, or a disk that is half full could not take a snapshot.
+    /// No segment is recycled during a fetch, so those locations stay valid.
+    pub fn take(&mut self, page: Page, catalog: &Catalog) -> Option<Vec<Frame>> {
         let is_next = page.index == self.at().index && page.from == self.rows.len() as u64;
         if !is_next
             || !self.writing.is_empty()
@@ -207,19 +222,26 @@ impl Fetch {
         }
         self.total = Some(page.total);
         self.writing = page.rows;
-        let parts = self.writing.iter().flat_map(|row| &row.parts);
-        Some(parts.map(|part| bulk_frame(page.group, part.clone())).collect())
+        self.present = self.writing.iter().flat_map(|row| find_parts(row, catalog)).collect();
+        let parts = self.writing.iter().flat_map(|row| &row.parts).zip(&self.present);
+        Some(
+            parts
+                .filter(|(_, at)| at.is_none())
+                .map(|(part, _)| bulk_frame(page.group, part.clone()))
+                .collect(),
+        )
     }
 
     /// Points the rows of the current page at `places`, where their data is now durable.
     pub fn page_written(&mut self, places: &[Location]) -> Result<(), Error> {
-        let parts: usize = self.writing.iter().map(|row| row.parts.len()).sum();
-        if places.len() != parts {
+        if places.len() != self.present.iter().filter(|at| at.is_none()).count() {
             return Err(Error::Row("a snapshot page was written to the wrong number of locations".into()));
         }
-        let mut places = places.iter();
+        let mut written = places.iter().copied();
+        let mut places =
+            std::mem::take(&mut self.present).into_iter().map(|at| at.or_else(|| written.next()));
         for row in std::mem::take(&mut self.writing) {
-            let value = relocated(&row.key, &row.value, |at| places.next().copied().unwrap_or(at))?;
+            let value = relocated(&row.key, &row.value, |at| places.next().flatten().unwrap_or(at))?;
             self.rows.push((row.key, value));
         }
         Ok(())
@@ -238,5 +260,63 @@ impl Fetch {
         let conf = conf.write_to_bytes().unwrap_or_default();
         let row = GroupRow { applied: index, term, conf };
         Some(checkpoint_frames(group, 0, &row, self.rows.iter().cloned()))
+    }
+}
+
+/// Returns the location of each of a row's parts, if this replica's row with that key has the same bytes at the same
+/// position. Data that cannot be read counts as missing, so the snapshot repairs it.
+fn find_parts(row: &PageRow, catalog: &Catalog) -> Vec<Option<Location>> {
+    let own =
+        (!row.parts.is_empty()).then(|| catalog.stored_range(&row.key, &row.key, 1).ok()?.0.pop()).flatten();
+    let own = own.and_then(|(key, value)| journal_locations(&key, &value).ok()).unwrap_or_default();
+    let find = |(index, part): (usize, &Bytes)| {
+        let at = *own.get(index).filter(|at| at.bytes as usize == part.len())?;
+        catalog.read(&row.key, at).is_ok_and(|bytes| bytes == *part).then_some(at)
+    };
+    row.parts.iter().enumerate().map(find).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::journal::disk::Directory;
+    use crate::journal::{Journal, JournalConfig};
+    use crate::state::rows::MemRows;
+    use crate::state::schema::{Key, decode, encode};
+    use std::os::unix::fs::FileExt;
+
+    #[test]
+    fn fetch_writes_only_the_data_that_is_missing_changed_or_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = JournalConfig { segment_bytes: 256 << 10, reserve_bytes: 0, in_background: false };
+        let mut journal =
+            Journal::open(Arc::new(Directory::open(dir.path()).unwrap()), config, |_| {}).unwrap();
+        let catalog = Catalog::with_journal(Arc::new(MemRows::default()), journal.segments());
+        let mut store = |data: &'static str| journal.append(&[bulk_frame(0, data.into())]).unwrap()[0];
+        let own = [("same", "same"), ("changed", "earlier"), ("damaged", "damaged")].map(|(name, data)| {
+            let at = store(data);
+            catalog.begin().put(&Key::meta(name), &at);
+            at
+        });
+        let names = ["missing", "same", "changed", "damaged"];
+        let row =
+            |name| PageRow { key: Key::meta(name).0, value: encode(&store(name)), parts: vec![name.into()] };
+        let page = Page { rows: names.map(row).into(), group: 0, index: 0, from: 0, total: 4 };
+        let segment = std::fs::File::options()
+            .write(true)
+            .open(dir.path().join(format!("{:016x}.seg", own[2].segment)));
+        segment.unwrap().write_all_at(b"?", own[2].offset.into()).unwrap();
+
+        let mut fetch = Fetch::new(Message::default(), 1);
+        let frames = fetch.take(page, &catalog).unwrap();
+        assert_eq!(
+            Vec::from_iter(frames.iter().map(|frame| frame.data.clone())),
+            ["missing", "changed", "damaged"]
+        );
+        fetch.page_written(&journal.append(&frames).unwrap()).unwrap();
+        let places =
+            Vec::from_iter(fetch.rows.iter().map(|(key, value)| decode::<Location>(key, value).unwrap()));
+        assert_eq!(Vec::from_iter(places.iter().map(|at| journal.segments().read(*at).unwrap())), names);
+        assert_eq!(places[1], own[0]);
     }
 }

@@ -406,7 +406,7 @@ fn fetch(group: u32, page: &Page) {
     let mut message = Message::default();
     message.mut_snapshot().mut_metadata().index = page.index;
     let mut fetch = Fetch::new(message, 1);
-    if let Some(frames) = fetch.take(page.clone()) {
+    if let Some(frames) = fetch.take(page.clone(), &Catalog::new(Arc::<MemRows>::default())) {
         // Use the largest possible journal location. It has the longest encoding, so the rows that point at
         // it become as large as possible.
         let at = Location { segment: u64::MAX, offset: u32::MAX, bytes: u32::MAX, crc: u32::MAX };
