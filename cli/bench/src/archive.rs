@@ -4,6 +4,8 @@
 //! A push is slower than `rclone copy`, because a typical boot adds only a few megabytes, but needs a dozen requests
 //! and three commits, mostly in sequence.
 
+mod catalog;
+
 use super::cost::median;
 use super::{Rows, heddle, start_cluster};
 use anyhow::{Context, Result, bail, ensure};
@@ -120,6 +122,7 @@ pub async fn archive(command: BenchArchive, format: Format) -> Result<u8> {
     let each = instructions as f64 / bytes;
     rows.row("instructions for each byte", each, "Malrec's archive, 2015", 1147.5, "", "for information");
     cluster.stop().await;
+    catalog::run(&mut rows, &dir.path().join("catalog"), &command).await?;
     rows.print("archive", format)?;
     Ok(OK)
 }
