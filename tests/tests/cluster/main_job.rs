@@ -167,7 +167,8 @@ async fn spans_of_a_large_job_are_stored_apart_and_survive_the_coordinator() {
     p.cluster.start_component("coordinator").unwrap();
     assert_eq!(until("the next coordinator", &mut done).await[..before.len()], before);
     p.cluster.start_component("node-1").unwrap();
-    p.heddle(&["wait", "j"]).await.expect(0);
+    let is_done = async || p.heddle(&["get", "jobs", "-o", "json"]).await.json()[0]["outcome"] == "match";
+    until("the job to end", async || is_done().await.then_some(())).await;
     assert_eq!(p.client.store.meta_scan("task-changes/").await.unwrap(), []);
     p.cluster.stop().await;
 }
