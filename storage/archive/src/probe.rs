@@ -37,11 +37,15 @@ pub async fn read_first_byte(bucket: &Bucket, name: &Name) -> Result<()> {
     }
 }
 
-/// Fails unless every running replica can read these objects from the cluster's archive.
+/// Fails unless every serving replica can read these objects from the cluster's archive.
 pub async fn replicas_can_read(store: &StoreClient, names: &[Name]) -> Result<()> {
     let objects: Vec<String> = names.iter().map(ToString::to_string).collect();
     let mut probes = JoinSet::new();
-    for replica in store.replicas().await.into_iter().filter(|row| row.role != ReplicaRole::Unreachable) {
+    // A replica that fetches a snapshot may be unable to answer, and each push would wait for it in vain.
+    let is_serving = |row: &v1::ReplicaRow| {
+        row.role != ReplicaRole::Unreachable && !row.shards.iter().any(|shard| shard.fetching)
+    };
+    for replica in store.replicas().await.into_iter().filter(is_serving) {
         let store = store.clone();
         let request = v1::ProbeArchiveRequest { objects: objects.clone(), ..Default::default() };
         probes.spawn(async move {
