@@ -13,7 +13,7 @@ use crate::raft::group::{ELECTION_TICKS, Round};
 use crate::raft::links::Links;
 use crate::raft::log::{EntryId, FIRST};
 use crate::raft::membership;
-use crate::raft::snapshot::{Fetch, ServePage, SnapshotSources};
+use crate::raft::snapshot::{Fetch, ServePage, SnapshotSources, is_snapshot_due};
 use crate::raft::upgrade::{self, Upgrade};
 use crate::raft::{
     CoreConfig, Envelope, Group, GroupStatus, Input, Output, RequestError, ShutdownRequest, Status,
@@ -336,7 +336,7 @@ impl Core {
 
     fn send(&mut self, group: u32, messages: Vec<Message>) {
         self.outputs.extend(messages.into_iter().map(|mut message| {
-            self.links.write_report(&mut message);
+            self.links.write_report(&mut message, self.space.is_full());
             Output::Send(message.to, Envelope::Raft { group, message: Box::new(message) })
         }));
     }
@@ -350,7 +350,11 @@ impl Core {
             let group = &mut self.groups[id as usize];
             group.retry_stalled(&self.catalog)?;
             if group.is_leader() && group.node.store().take_snapshot_request() {
-                self.snapshots.request(id);
+                let first = group.node.raft.raft_log.first_index();
+                let lagging = group.node.raft.prs().iter().filter(|(_, progress)| progress.next_idx < first);
+                if is_snapshot_due(lagging.map(|(peer, _)| self.links.is_full(*peer)), now) {
+                    self.snapshots.request(id);
+                }
             }
             // A snapshot that the log has overtaken would block recycling. Written in the middle of a newer checkpoint,
             // it would also make recovery discard that checkpoint.

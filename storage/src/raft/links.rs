@@ -3,10 +3,12 @@
 //! Many requests involve several shards, so a replica can serve them only if it reaches every leader. If the link
 //! between two replicas breaks, each shard still has a majority, and Raft itself changes nothing. Both replicas
 //! therefore hand their shards to one that reaches more peers. A replica that is down counts for all others alike.
+//!
+//! A replica's report also says whether its disk is full.
 
 use raft::eraftpb::{Message, MessageType};
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of ticks for which a failure counts. The transport reports a broken link more often than that.
 const FAILURE_TICKS: u64 = 160;
@@ -18,6 +20,8 @@ pub(crate) struct Links {
     failed_at: BTreeMap<u64, u64>,
     /// The number of broken links that each peer has reported. Releases before 0.8.0 report none.
     reported: BTreeMap<u64, u64>,
+    /// The peers that have reported a full disk.
+    full: BTreeSet<u64>,
 }
 
 impl Links {
@@ -35,17 +39,24 @@ impl Links {
         self.failed_at.retain(|_, at| now < *at + FAILURE_TICKS);
     }
 
-    /// Adds this replica's report to a heartbeat response, in a field that Raft uses only for appends.
-    pub(crate) fn write_report(&self, message: &mut Message) {
+    /// Adds this replica's report to a heartbeat response, in fields that Raft uses only for appends.
+    pub(crate) fn write_report(&self, message: &mut Message, is_full: bool) {
         if message.get_msg_type() == MessageType::MsgHeartbeatResponse {
             message.reject_hint = 1 + self.failed_at.len() as u64;
+            message.log_term = is_full.into();
         }
     }
 
     pub(crate) fn read_report(&mut self, message: &Message) {
         if message.get_msg_type() == MessageType::MsgHeartbeatResponse && message.reject_hint > 0 {
             self.reported.insert(message.from, message.reject_hint - 1);
+            self.full.remove(&message.from);
+            self.full.extend((message.log_term > 0).then_some(message.from));
         }
+    }
+
+    pub(crate) fn is_full(&self, peer: u64) -> bool {
+        self.full.contains(&peer)
     }
 
     /// Compares the number of replicas that `peer` reaches with the number that this replica reaches.

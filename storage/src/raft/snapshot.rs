@@ -25,6 +25,18 @@ const PULL_TICKS: u64 = 20;
 /// The leader discards a snapshot after this many ticks in which no follower has made progress on it.
 const SNAPSHOT_IDLE_TICKS: u64 = 200;
 
+/// Followers with full disks get new snapshots only in the first `FULL_WINDOW_TICKS` of each period of this length.
+const FULL_PERIOD_TICKS: u64 = 1200;
+const FULL_WINDOW_TICKS: u64 = 50;
+
+/// Returns whether to make a snapshot for the lagging followers. `are_full` says for each whether its disk is full.
+///
+/// The leader frees no space while it offers a snapshot, so a follower that has no room for one must not ask all the time.
+/// It still gets a chance now and then, because a snapshot without the deleted data may free its disk.
+pub(crate) fn is_snapshot_due(are_full: impl Iterator<Item = bool>, now: u64) -> bool {
+    are_full.min() != Some(true) || now % FULL_PERIOD_TICKS < FULL_WINDOW_TICKS
+}
+
 /// The snapshots that a replica offers to lagging followers, at most one per group.
 #[derive(Default)]
 pub(crate) struct SnapshotSources {
@@ -284,6 +296,16 @@ mod tests {
     use crate::state::rows::MemRows;
     use crate::state::schema::{Key, decode, encode};
     use std::os::unix::fs::FileExt;
+
+    #[test]
+    fn full_follower_leaves_the_leader_time_to_free_space() {
+        let ticks = |are_full: &[bool]| {
+            (0..FULL_PERIOD_TICKS).filter(|now| is_snapshot_due(are_full.iter().copied(), *now)).count()
+                as u64
+        };
+        assert_eq!([ticks(&[]), ticks(&[true, false])], [FULL_PERIOD_TICKS; 2]);
+        assert!((1..FULL_PERIOD_TICKS / 2 - SNAPSHOT_IDLE_TICKS).contains(&ticks(&[true])));
+    }
 
     #[test]
     fn fetch_writes_only_the_data_that_is_missing_changed_or_damaged() {
