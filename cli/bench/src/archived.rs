@@ -42,8 +42,19 @@ pub async fn run(rows: &mut Rows, dir: &Path, options: &BenchStore) -> Result<()
     generator.fill(1..few).await?;
     heddle(&home, POLICY).await?;
     let small = measure(&mut cluster, &generator.store).await?;
+    let small_bytes = live_bytes(&generator.store).await;
     generator.fill(few..many).await?;
     let large = measure(&mut cluster, &generator.store).await?;
+    let each = (live_bytes(&generator.store).await - small_bytes) / (many - few) as f64;
+    let manifest = generator.template.manifest.len() as f64;
+    rows.row(
+        "journal for each archived recording",
+        each,
+        "its manifest",
+        manifest,
+        "bytes",
+        "for information",
+    );
     for ((metric, unit, ours), (_, _, theirs)) in large.into_iter().zip(small) {
         rows.row(&format!("{metric}, {many} archived"), ours, &format!("of {few}"), theirs, unit, "<= 1.5");
     }
@@ -77,6 +88,10 @@ pub async fn run(rows: &mut Rows, dir: &Path, options: &BenchStore) -> Result<()
 
 async fn heddle(cluster: &Path, line: &str) -> Result<f64> {
     command(cluster, &Vec::from_iter(line.split(' '))).await
+}
+
+async fn live_bytes(store: &StoreClient) -> f64 {
+    store.replicas().await.iter().map(|row| row.live_bytes).max().unwrap_or(0) as f64
 }
 
 /// Returns the name, the unit and the value of each figure.
