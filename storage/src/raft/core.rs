@@ -239,11 +239,16 @@ impl Core {
                 let Some(group) = self.groups.get_mut(id as usize) else { return Ok(()) };
                 let Some(fetch) = &mut group.fetch else { return Ok(()) };
                 let serial = fetch.serial;
-                if let Some(frames) = fetch.take(page, &self.catalog) {
-                    let count = frames.len();
-                    let marks = vec![(WriteToken::Page { group: id, serial }, count)];
-                    self.write(frames, marks);
+                let Some(frames) = fetch.take(page, &self.catalog) else { return Ok(()) };
+                let bytes: usize = frames.iter().map(Frame::bytes).sum();
+                // A write that does not fit would block all later ones, including those that free space.
+                if self.space.is_full() && !self.space.follows_when_full(id, bytes as u64) {
+                    group.deferred_snapshot = fetch.at().index;
+                    group.fetch = None;
+                    return Ok(());
                 }
+                let count = frames.len();
+                self.write(frames, vec![(WriteToken::Page { group: id, serial }, count)]);
             }
         }
         Ok(())
@@ -259,6 +264,9 @@ impl Core {
     fn handle_snapshot_offer(&mut self, id: u32, message: Message) -> Result<(), Error> {
         let now = self.now;
         let planted = self.config.injected_fault;
+        // Each installed snapshot frees the outdated data of its group, which makes room for the next.
+        let must_wait =
+            self.lacks_space() && self.groups.iter().any(|other| other.id != id && other.fetch.is_some());
         let Some(group) = self.groups.get_mut(id as usize) else { return Ok(()) };
         let metadata = message.get_snapshot().get_metadata();
         let is_stale =
@@ -270,6 +278,11 @@ impl Core {
         let at = EntryId { index: metadata.index, term: metadata.term };
         // Never abandon a snapshot that is being installed, because Raft may already have seen it.
         if group.fetch.as_ref().is_some_and(|fetch| fetch.at() == at || fetch.is_installing()) {
+            return Ok(());
+        }
+        if must_wait {
+            group.deferred_snapshot = at.index;
+            group.fetch = None;
             return Ok(());
         }
         let from = message.from;
@@ -334,9 +347,15 @@ impl Core {
         Ok(())
     }
 
+    /// Returns whether the disk is full, or has been too full for a snapshot that is still needed.
+    fn lacks_space(&self) -> bool {
+        self.space.is_full() || self.groups.iter().any(Group::has_deferred_snapshot)
+    }
+
     fn send(&mut self, group: u32, messages: Vec<Message>) {
+        let lacks_space = self.lacks_space();
         self.outputs.extend(messages.into_iter().map(|mut message| {
-            self.links.write_report(&mut message, self.space.is_full());
+            self.links.write_report(&mut message, lacks_space);
             Output::Send(message.to, Envelope::Raft { group, message: Box::new(message) })
         }));
     }
@@ -352,7 +371,7 @@ impl Core {
             if group.is_leader() && group.node.store().take_snapshot_request() {
                 let first = group.node.raft.raft_log.first_index();
                 let lagging = group.node.raft.prs().iter().filter(|(_, progress)| progress.next_idx < first);
-                if is_snapshot_due(lagging.map(|(peer, _)| self.links.is_full(*peer)), now) {
+                if is_snapshot_due(lagging.filter_map(|(peer, _)| self.links.lacks_space(*peer)), now) {
                     self.snapshots.request(id);
                 }
             }
@@ -509,7 +528,7 @@ impl Core {
                     .into_iter()
                     .collect(),
                 learners: conf.learners.clone(),
-                is_fetching: group.fetch.is_some(),
+                is_fetching: group.fetch.is_some() || group.has_deferred_snapshot(),
             }
         };
         Status {

@@ -50,6 +50,8 @@ pub struct Group {
     pub fetch: Option<Fetch>,
     /// The index of the newest snapshot that has been stored since the start, even if Raft has declined it.
     pub stored_snapshot: u64,
+    /// The index of the newest snapshot that this replica has put off for lack of disk space.
+    pub deferred_snapshot: u64,
     /// The tick at which this replica became the leader, if it is the leader.
     pub led_since: Option<u64>,
     /// Whether a leadership transfer has started and the new leader has not announced itself yet.
@@ -139,6 +141,7 @@ impl Group {
             applied: EntryId { index: row.applied, term: row.term },
             fetch: None,
             stored_snapshot: 0,
+            deferred_snapshot: 0,
             led_since: None,
             is_handed_over: false,
             had_better_peer: false,
@@ -161,6 +164,11 @@ impl Group {
             injected_fault: planted,
             level,
         })
+    }
+
+    /// Returns whether this replica still needs a snapshot that it has put off.
+    pub fn has_deferred_snapshot(&self) -> bool {
+        self.deferred_snapshot > self.node.raft.raft_log.committed
     }
 
     /// Returns whether this replica is the group's leader.

@@ -4,7 +4,7 @@
 //! between two replicas breaks, each shard still has a majority, and Raft itself changes nothing. Both replicas
 //! therefore hand their shards to one that reaches more peers. A replica that is down counts for all others alike.
 //!
-//! A replica's report also says whether its disk is full.
+//! A replica's report also says whether it lacks disk space.
 
 use raft::eraftpb::{Message, MessageType};
 use std::cmp::Ordering;
@@ -20,7 +20,7 @@ pub(crate) struct Links {
     failed_at: BTreeMap<u64, u64>,
     /// The number of broken links that each peer has reported. Releases before 0.8.0 report none.
     reported: BTreeMap<u64, u64>,
-    /// The peers that have reported a full disk.
+    /// The peers that have reported a lack of disk space.
     full: BTreeSet<u64>,
 }
 
@@ -40,10 +40,10 @@ impl Links {
     }
 
     /// Adds this replica's report to a heartbeat response, in fields that Raft uses only for appends.
-    pub(crate) fn write_report(&self, message: &mut Message, is_full: bool) {
+    pub(crate) fn write_report(&self, message: &mut Message, lacks_space: bool) {
         if message.get_msg_type() == MessageType::MsgHeartbeatResponse {
             message.reject_hint = 1 + self.failed_at.len() as u64;
-            message.log_term = is_full.into();
+            message.log_term = lacks_space.into();
         }
     }
 
@@ -55,8 +55,9 @@ impl Links {
         }
     }
 
-    pub(crate) fn is_full(&self, peer: u64) -> bool {
-        self.full.contains(&peer)
+    /// Returns whether a peer has reported a lack of disk space, or `None` if it is unreachable.
+    pub(crate) fn lacks_space(&self, peer: u64) -> Option<bool> {
+        (!self.failed_at.contains_key(&peer)).then(|| self.full.contains(&peer))
     }
 
     /// Compares the number of replicas that `peer` reaches with the number that this replica reaches.

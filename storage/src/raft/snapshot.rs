@@ -29,10 +29,10 @@ const SNAPSHOT_IDLE_TICKS: u64 = 200;
 const FULL_PERIOD_TICKS: u64 = 1200;
 const FULL_WINDOW_TICKS: u64 = 50;
 
-/// Returns whether to make a snapshot for the lagging followers. `are_full` says for each whether its disk is full.
+/// Returns whether to make a snapshot. `are_full` has one item for each reachable follower that lags.
 ///
-/// The leader frees no space while it offers a snapshot, so a follower that has no room for one must not ask all the time.
-/// It still gets a chance now and then, because a snapshot without the deleted data may free its disk.
+/// The leader frees no space while it offers a snapshot, so it makes only periodic offers to full followers. Those offers
+/// are still needed, because a snapshot that omits deleted data may free the follower's disk.
 pub(crate) fn is_snapshot_due(are_full: impl Iterator<Item = bool>, now: u64) -> bool {
     are_full.min() != Some(true) || now % FULL_PERIOD_TICKS < FULL_WINDOW_TICKS
 }

@@ -2,13 +2,15 @@
 //! store recovers when the disk does.
 
 use heddle_cli::local::{LocalCluster, LocalConfig};
+use heddle_link::backoff::Backoff;
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{AsyncEvent, Body, Chunk, ChunkBuilder, Event, RecordingId, Role, v1};
 use heddle_store::{StoreClient, StoreError};
 use heddle_tests::device::{Device, may_mount};
 use heddle_tests::stores::{Store, free_port};
 use heddle_tests::{
-    Child, Embedded, append_once, count, new_id, page, program, root, run, three_replicas, until,
+    Child, Embedded, append_once, count, is_full, leave_out, new_id, page, program, root, run,
+    three_replicas, until,
 };
 use rand::RngCore;
 use std::path::{Path, PathBuf};
@@ -50,6 +52,67 @@ async fn replica_with_full_disk_catches_up_after_space_is_freed() {
     device.release();
     until("the store to accept appends", async || recording.append(&store).await.ok()).await;
     recording.check_everywhere(&store).await;
+    assert_all_running(&mut cluster);
+    cluster.stop().await;
+}
+
+/// The replica has room for its outdated data and for the new data of one shard, but not for that of all shards.
+#[tokio::test(flavor = "multi_thread")]
+async fn returning_replica_replaces_its_data_one_shard_at_a_time() {
+    const TOTAL_BYTES: u64 = 768 << 20;
+    if !is_full() {
+        return leave_out("HEDDLE_FULL is not set");
+    }
+    if !may_mount() {
+        return;
+    }
+    let dir = TempDir::new().unwrap();
+    let home = home(&dir);
+    let device = Device::new(dir.path(), "replica-2", 1408 << 20);
+    std::fs::create_dir(device.path().join("data")).unwrap();
+    std::os::unix::fs::symlink(device.path().join("data"), home.join("replica-2")).unwrap();
+    let mut cluster = LocalCluster::start(LocalConfig { shards: 4, ..three_replicas(&home) }).await.unwrap();
+    let store = StoreClient::new(cluster.file().replicas);
+    let fill = async || {
+        let mut recordings = vec![];
+        for _ in 0..64 {
+            let mut recording = Recording::open(&store).await;
+            while recording.bytes() < TOTAL_BYTES / 64 {
+                recording.append(&store).await.unwrap();
+            }
+            recordings.push(recording);
+        }
+        recordings
+    };
+    let outdated = fill().await;
+    cluster.kill("replica-2").await.unwrap();
+    let current = fill().await;
+    for Recording { id, epoch, acked, .. } in outdated {
+        store.seal(id, epoch, acked.len() as u64, acked.last().unwrap().id(), false).await.unwrap();
+        store.delete(id).await.unwrap();
+    }
+    until("the leaders to truncate their logs", async || {
+        store.replicas().await.iter().all(|row| row.journal_bytes < TOTAL_BYTES / 2 * 3).then_some(())
+    })
+    .await;
+    assert!(device.free_bytes() < TOTAL_BYTES);
+
+    cluster.start_component("replica-2").unwrap();
+    // The leaders make one offer a minute to a replica that lacks space.
+    let mut backoff =
+        Backoff::new(Duration::from_secs(1), Duration::from_secs(1)).with_timeout(Duration::from_secs(480));
+    let alone = StoreClient::new(vec![cluster.file().replicas[1].clone()]);
+    loop {
+        let rows = store.replicas().await;
+        let applied = |replica: usize| Vec::from_iter(rows[replica].shards.iter().map(|shard| shard.applied));
+        if !rows[1].full && !applied(1).is_empty() && applied(0) == applied(1) {
+            break;
+        }
+        assert!(backoff.wait().await, "replica 2 has not caught up: {rows:?}");
+    }
+    for recording in &current {
+        recording.check(&alone).await;
+    }
     assert_all_running(&mut cluster);
     cluster.stop().await;
 }
