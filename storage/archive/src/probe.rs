@@ -41,9 +41,9 @@ pub async fn read_first_byte(bucket: &Bucket, name: &Name) -> Result<()> {
 pub async fn replicas_can_read(store: &StoreClient, names: &[Name]) -> Result<()> {
     let objects: Vec<String> = names.iter().map(ToString::to_string).collect();
     let mut probes = JoinSet::new();
-    // A replica that fetches a snapshot may be unable to answer, and each push would wait for it in vain.
+    // Shard 0 holds the archive's settings. A replica that fetches it cannot answer, and each push would wait in vain.
     let is_serving = |row: &v1::ReplicaRow| {
-        row.role != ReplicaRole::Unreachable && !row.shards.iter().any(|shard| shard.fetching)
+        row.role != ReplicaRole::Unreachable && !row.shards.first().is_some_and(|shard| shard.fetching)
     };
     for replica in store.replicas().await.into_iter().filter(is_serving) {
         let store = store.clone();
