@@ -263,6 +263,13 @@ impl Record {
         self.disk_runs.last().is_some_and(|run| run.result == Some(RunResult::Failed))
     }
 
+    /// Returns whether the disk run should end early. Failures double the size of each run, so the first run that succeeds
+    /// could otherwise evict every recording.
+    pub fn has_freed_enough(&self) -> bool {
+        self.has_failed_disk_run()
+            && self.max_disk_percent.is_some_and(|percent| disk::is_at_target(&self.disks, percent))
+    }
+
     /// Starts a disk run, unless the policy is paused or has one.
     pub fn start_disk_run(&mut self, now: u64) {
         if !self.is_paused && self.current_disk_run.is_none() {
@@ -275,6 +282,7 @@ impl Record {
 
     /// Ends the disk run with the report of its batch, or forgets it if it never got one.
     pub fn end_disk_run(&mut self, report: Option<StepReport>, now: u64) {
+        self.has_stayed_above &= report.is_some();
         let (Some(run), Some(report)) = (self.current_disk_run.take(), report) else { return };
         add_follow_ups(&mut self.pending, &report);
         let result = Some(report.result);

@@ -1,10 +1,12 @@
 //! Decides how much a policy archives when the replicas' disks pass its threshold.
 
-use heddle_proto::policy::Run;
+use heddle_proto::policy::{Run, RunResult};
 use heddle_store::wire::DiskUsage;
 
 /// A run frees space down to this percentage of the threshold, so that the next recording does not start another run.
 const TARGET_PERCENT: u128 = 90;
+/// Runs stop doubling at this number of recordings, because each failure is written to a store that is short of space.
+const DOUBLING_MAX: u64 = 10_000;
 
 /// The least that a run archives. It takes the oldest recordings until it has both amounts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,17 +22,29 @@ impl Excess {
     /// last run, if the disks have stayed above the threshold since it started.
     pub fn of(disks: &[DiskUsage], percent: u8, previous: Option<&Run>) -> Option<Excess> {
         let excess = |disk: &DiskUsage| {
-            let limit = u128::from(disk.total_bytes) * u128::from(percent) / 100;
-            (u128::from(disk.used_bytes) > limit)
-                .then(|| disk.used_bytes - (limit * TARGET_PERCENT / 100) as u64)
+            let is_above = u128::from(disk.used_bytes) > threshold_bytes(disk, percent);
+            is_above.then(|| disk.used_bytes - target_bytes(disk, percent))
         };
         let bytes = disks.iter().filter_map(excess).max()?;
         // Reach past old recordings that cannot be archived, and past those that free little because newer ones share
         // their files.
-        let tried: u64 =
-            previous.iter().flat_map(|run| &run.steps).map(|step| step.succeeded + step.failed).sum();
-        Some(Excess { bytes, recordings: 2 * tried })
+        let finished = previous.iter().filter(|run| run.result != Some(RunResult::Cancelled));
+        let tried: u64 = finished.flat_map(|run| &run.steps).map(|step| step.succeeded + step.failed).sum();
+        Some(Excess { bytes, recordings: (2 * tried).min(DOUBLING_MAX) })
     }
+}
+
+/// Returns whether the disks are known to have all the room that a run tries to make.
+pub fn is_at_target(disks: &[DiskUsage], percent: u8) -> bool {
+    !disks.is_empty() && disks.iter().all(|disk| disk.used_bytes <= target_bytes(disk, percent))
+}
+
+fn threshold_bytes(disk: &DiskUsage, percent: u8) -> u128 {
+    u128::from(disk.total_bytes) * u128::from(percent) / 100
+}
+
+fn target_bytes(disk: &DiskUsage, percent: u8) -> u64 {
+    (threshold_bytes(disk, percent) * TARGET_PERCENT / 100) as u64
 }
 
 /// Returns the usage of each disk once its replica has caught up. A replica that was down still holds data that the
@@ -72,9 +86,14 @@ mod tests {
 
     #[test]
     fn run_that_did_not_suffice_makes_the_next_one_larger() {
-        let steps = vec![StepReport { succeeded: 3, failed: 2, ..StepReport::new(Step::Archive) }];
-        let excess = Excess::of(&[disk(550, 1000)], 50, Some(&Run { steps, ..Run::default() }));
-        assert_eq!(excess, Some(Excess { bytes: 100, recordings: 10 }));
+        let after = |failed, result| {
+            let steps = vec![StepReport { succeeded: 3, failed, ..StepReport::new(Step::Archive) }];
+            let previous = Run { steps, result: Some(result), ..Run::default() };
+            Excess::of(&[disk(550, 1000)], 50, Some(&previous)).unwrap()
+        };
+        assert_eq!(after(2, RunResult::Failed), Excess { bytes: 100, recordings: 10 });
+        assert_eq!(after(2, RunResult::Cancelled).recordings, 0);
+        assert_eq!(after(8_000, RunResult::Failed).recordings, 10_000);
     }
 
     #[test]

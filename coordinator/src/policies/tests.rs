@@ -238,6 +238,20 @@ fn disk_runs_grow_only_while_the_disks_stay_above_the_threshold() {
 }
 
 #[test]
+fn disk_run_after_a_failure_ends_at_the_target() {
+    let mut record = limiting_disks(45);
+    assert!(!record.has_freed_enough());
+    run_for_disks(&mut record, RunResult::Failed, 0, 1);
+    let ends = [60, 46, 45].map(|used_bytes| {
+        observe(&mut record, used_bytes);
+        record.has_freed_enough()
+    });
+    assert_eq!(ends, [false, false, true]);
+    record.observe_disks(&[]);
+    assert!(!record.has_freed_enough());
+}
+
+#[test]
 fn regular_run_does_not_hide_disks_that_cannot_be_freed() {
     let mut record = limiting_disks(60);
     run_for_disks(&mut record, RunResult::Failed, 0, 1);

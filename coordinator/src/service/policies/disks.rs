@@ -11,6 +11,7 @@ use crate::service::archive_state::probe_archive_state;
 use heddle_proto::archive::ArchiveStep;
 use heddle_proto::policy::RunResult;
 use heddle_store::wire::DiskUsage;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -57,18 +58,34 @@ impl Policies {
         discount_stale_data(self.store.disk_usage().await)
     }
 
-    /// Performs or continues a policy's disk run, if one is due. Returns the pause before the next.
-    async fn relieve_disks(&self, name: &str) -> Result<Duration, Status> {
+    /// Gives a policy a new measurement, and returns the policy if it still exists.
+    async fn observe_disks(&self, name: &str) -> Option<Record> {
         let disks = self.measure_disks().await;
-        let Some(record) = self.records.lock().get_mut(name).map(|record| {
+        self.records.lock().get_mut(name).map(|record| {
             record.observe_disks(&disks);
             record.clone()
-        }) else {
-            return Ok(Duration::ZERO);
-        };
+        })
+    }
+
+    async fn keep_measuring(&self, name: &str) -> Infallible {
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            self.observe_disks(name).await;
+        }
+    }
+
+    /// Returns whether a step is a disk run that should end early.
+    pub(super) fn has_freed_enough(&self, active: &ActiveStep) -> bool {
+        active.is_for_disks
+            && self.records.lock().get(&active.policy.name).is_some_and(Record::has_freed_enough)
+    }
+
+    /// Performs or continues a policy's disk run, if one is due. Returns the pause before the next.
+    async fn relieve_disks(&self, name: &str) -> Result<Duration, Status> {
+        let Some(record) = self.observe_disks(name).await else { return Ok(Duration::ZERO) };
         let mut active = ActiveStep::of_disk_run(&record);
         if let (None, Some(excess)) = (&active, record.disk_excess()) {
-            // Each failed run makes the next one larger, so an outage would end with all recordings evicted.
+            // Each failed run makes the next one larger, and its results take space.
             if record.has_failed_disk_run()
                 && probe_archive_state(&self.store, PROBE_TIMEOUT).await == "unreachable"
             {
@@ -103,7 +120,10 @@ impl Policies {
     async fn finish_disk_run(&self, active: &ActiveStep) -> Result<Duration, Status> {
         // A run has no batch if an error or a failover interrupted its start.
         let report = match self.has_batch(active).await? {
-            true => Some(self.wait_for_step_batch(active).await?.0),
+            true => tokio::select! {
+                ended = self.wait_for_step_batch(active) => Some(ended?.0),
+                never = self.keep_measuring(&active.policy.name) => match never {},
+            },
             false => None,
         };
         let result = report.as_ref().map(|report| report.result);

@@ -15,7 +15,8 @@ use heddle_coordinator_client::policies::policy_of_batch;
 use heddle_coordinator_client::{Entry, JobSpec, Recording, Work, batch_messages};
 use heddle_proto::archive::{AUDITED_NOTES, ArchiveStep, AuditAttempt, Maintenance};
 use heddle_proto::policy::{RunResult, Step, StepReport};
-use heddle_proto::report::JobResult;
+use heddle_proto::report::{CANCELLED, JobResult};
+use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::{BatchState, JobOutcome};
 use heddle_proto::{Hash, RecordingId, v1};
 use heddle_store::wire::TrashScope;
@@ -265,11 +266,13 @@ impl Policies {
         let id = active.batch_id();
         let mut written = self.commits.subscribe();
         let mut is_cancelled = false;
+        let mut has_freed_enough = false;
         while self.jobs.scheduler().batches().contains_key(&id) {
             if let Some(reason) = self.stop.reason() {
                 return Err(Status::unavailable(reason));
             }
-            if !is_cancelled && !self.is_active(active) {
+            has_freed_enough |= self.has_freed_enough(active);
+            if !is_cancelled && (has_freed_enough || !self.is_active(active)) {
                 self.dispatcher.change(|scheduler| scheduler.cancel_batch(&id)).await?;
                 is_cancelled = true;
             }
@@ -280,12 +283,16 @@ impl Policies {
             batch_row(&self.store, &id).await?.ok_or_else(|| Status::not_found(format!("no batch {id}")))?;
         let mut succeeded = HashSet::new();
         let mut failed = vec![];
+        let mut lacking_emulator = vec![];
         let mut next_row = 0;
         loop {
             let rows = stored_results(&self.store, &id, next_row).await?;
             let Some((last, _)) = rows.last() else { break };
             next_row = last + 1;
             for job in rows.into_iter().flat_map(|(_, jobs)| jobs).flatten() {
+                if active.step == Step::Archive && lacks_emulator(&job) {
+                    lacking_emulator.push(((), job.recording));
+                }
                 match job.outcome == JobOutcome::Match {
                     true => drop(succeeded.insert(job.recording)),
                     false => failed.push((describe_failure(&job), job.recording)),
@@ -294,7 +301,9 @@ impl Policies {
         }
         let mut report =
             StepReport { batch: Some(id), succeeded: succeeded.len() as u64, ..StepReport::new(active.step) };
-        if row.state == BatchState::Cancelled {
+        if has_freed_enough {
+            failed.retain(|(error, _)| !error.ends_with(CANCELLED));
+        } else if row.state == BatchState::Cancelled {
             report.result = RunResult::Cancelled;
             report.failed = u64::from(row.jobs) - report.succeeded;
             return Ok((report, succeeded));
@@ -318,8 +327,37 @@ impl Policies {
             Ok(())
         })
         .await?;
+        self.report_missing_emulators(&mut report, lacking_emulator).await?;
         Ok((report, succeeded))
     }
+
+    /// Fails the step for recordings that were archived without their QEMU although a node has it. That happens on a full
+    /// store, and no later run selects those recordings again.
+    async fn report_missing_emulators(
+        &self,
+        report: &mut StepReport,
+        recordings: Vec<((), RecordingId)>,
+    ) -> Result<(), Status> {
+        read_recordings_or_errors(&self.store, recordings, |(), recording| {
+            if let Ok(Recording { manifest, .. }) = recording
+                && self.jobs.scheduler().is_offered(&[&manifest.build])
+            {
+                let id = manifest.id.short();
+                report.succeeded -= 1;
+                report.add_failure(format!(
+                    "{} ({id}) is archived, but its QEMU is not; run `heddle archive push {id}`",
+                    manifest.name
+                ));
+            }
+            Ok(())
+        })
+        .await
+    }
+}
+
+fn lacks_emulator(job: &Job) -> bool {
+    let mut results = job.tasks.iter().filter_map(|task| task.result.as_ref());
+    results.any(|result| matches!(result, TaskResult::Archived(archived) if archived.lacks_emulator))
 }
 
 fn describe_failure(job: &Job) -> String {

@@ -1,11 +1,12 @@
 //! Tests `--max-disk` on replicas whose disks are small file systems.
 
 use super::{Site, step};
+use heddle_cli::cluster::Cluster;
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_store::StoreClient;
 use heddle_tests::device::{Device, may_mount};
 use heddle_tests::objects::ObjectStore;
-use heddle_tests::{is_full, leave_out, skip, three_replicas, until};
+use heddle_tests::{boot_sector, is_full, leave_out, skip, three_replicas, until};
 use rand::{RngCore, SeedableRng};
 use serde_json::Value;
 use std::path::Path;
@@ -103,6 +104,43 @@ async fn oldest_recordings_leave_a_disk_that_passes_the_threshold() {
     relieved(&site, 15).await;
     assert_eq!(site.names("recordings").split(' ').count(), 12);
     site.heddle("replay -l name").expect(0);
+    site.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn policy_frees_a_full_store_and_reports_the_qemu_that_did_not_fit() {
+    if !may_mount() {
+        return;
+    }
+    let mounts = TempDir::new().unwrap();
+    let dir = TempDir::new().unwrap();
+    let home = dir.path().join("cluster");
+    let device = mount(mounts.path(), &home, 1, 1 << 30);
+    let config = LocalConfig { replicas: 1, nodes: 1, slots: 1, shards: 1, ..three_replicas(&home) };
+    let cluster = LocalCluster::start(config).await.unwrap();
+    let site = Site { cluster, client: Cluster::in_dir(&home).unwrap(), dir };
+    site.heddle("archive set file:DIR/archive").expect(0);
+    boot_sector::write(site.dir.path());
+    let qemu = "qemu-system-x86_64 -m 16 -no-reboot -display none -nic none -drive file=disk.img,format=raw";
+    site.heddle(&format!("record qemu --name q -- {qemu}")).expect(0);
+    device.fill(device.free_bytes() - (256 << 20));
+    let refused = (1..20).find(|number| site.heddle(&record_command(site.dir.path(), *number, 24)).code != 0);
+    assert!(refused.is_some() && site.client.store.replicas().await[0].full);
+
+    site.heddle("policy set disks --max-disk 70%").expect(0);
+    let run = until("the first disk run to end", async || {
+        let run = site.heddle("describe policy disks -o json").expect(0).json()["disk_runs"][0].clone();
+        run["result"].is_string().then_some(run)
+    })
+    .await;
+    let error = step(&run, "archive")["error"].as_str().unwrap_or_default();
+    assert!(error.starts_with("q (") && error.contains("but its QEMU is not"), "{run}");
+    until("the disk to have room", async || (!site.client.store.replicas().await[0].full).then_some(()))
+        .await;
+    // That room may not suffice for QEMU.
+    device.release();
+    assert!(!site.heddle("archive push q").expect(0).out.contains("not archived"));
+    site.heddle("replay q").expect(0);
     site.cluster.stop().await;
 }
 
