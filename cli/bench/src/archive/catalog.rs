@@ -1,4 +1,4 @@
-//! Measures what an evicted recording leaves on a replica: its rows before they are compressed, and its manifest.
+//! Measures the size of an evicted recording's manifest and uncompressed rows on a replica.
 
 use super::{BATCH_BOOTS, POLL, boot, run_heddle};
 use crate::{Rows, start_cluster};
