@@ -243,8 +243,8 @@ impl Core {
                 let bytes: usize = frames.iter().map(Frame::bytes).sum();
                 // A write that does not fit would block all later ones, including those that free space.
                 if self.space.is_full() && !self.space.follows_when_full(id, bytes as u64) {
-                    group.deferred_snapshot = fetch.at().index;
-                    group.fetch = None;
+                    group.defer_fetch();
+                    group.discarded_fetches += 1;
                     return Ok(());
                 }
                 let count = frames.len();
@@ -264,9 +264,6 @@ impl Core {
     fn handle_snapshot_offer(&mut self, id: u32, message: Message) -> Result<(), Error> {
         let now = self.now;
         let planted = self.config.injected_fault;
-        // Each installed snapshot frees the outdated data of its group, which makes room for the next.
-        let must_wait =
-            self.lacks_space() && self.groups.iter().any(|other| other.id != id && other.fetch.is_some());
         let Some(group) = self.groups.get_mut(id as usize) else { return Ok(()) };
         let metadata = message.get_snapshot().get_metadata();
         let is_stale =
@@ -280,18 +277,31 @@ impl Core {
         if group.fetch.as_ref().is_some_and(|fetch| fetch.at() == at || fetch.is_installing()) {
             return Ok(());
         }
-        if must_wait {
-            group.deferred_snapshot = at.index;
-            group.fetch = None;
-            return Ok(());
-        }
         let from = message.from;
         self.fetches += 1;
-        let mut fetch = Fetch::new(message, self.fetches);
-        let pull = fetch.pull(id, now, true);
-        group.fetch = Some(fetch);
+        group.fetch = Some(Fetch::new(message, self.fetches));
+        // Do not wait for the disk to fill up, because an unapplied entry keeps all later segments from being recycled.
+        if self.lacks_space() || self.space.is_tight() {
+            self.keep_one_fetch(id);
+        }
+        let pull = self.groups[id as usize].fetch.as_mut().and_then(|fetch| fetch.pull(id, now, true));
         self.outputs.extend(pull.map(|pull| Output::Send(from, pull)));
         Ok(())
+    }
+
+    /// Defers either the new fetch of group `id` or all others, so that one group's outdated data is freed before the next
+    /// group's data arrives. A group whose data did not fit yields to the others.
+    fn keep_one_fetch(&mut self, id: u32) {
+        let discarded = self.groups[id as usize].discarded_fetches;
+        let has_precedence = |other: &Group| {
+            let fetch = other.fetch.as_ref().filter(|_| other.id != id);
+            fetch.is_some_and(|fetch| fetch.is_installing() || other.discarded_fetches <= discarded)
+        };
+        if self.groups.iter().any(has_precedence) {
+            self.groups[id as usize].defer_fetch();
+        } else {
+            self.groups.iter_mut().filter(|other| other.id != id).for_each(Group::defer_fetch);
+        }
     }
 
     fn handle_durable_write(&mut self, mark: WriteToken, places: &[Location]) -> Result<(), Error> {

@@ -35,6 +35,11 @@ impl DiskSpace {
         self.is_full
     }
 
+    /// Returns whether the disk has no room for a second copy of the journal.
+    pub(crate) fn is_tight(&self) -> bool {
+        self.segments.writable_bytes() < self.segments.total_bytes()
+    }
+
     pub(crate) fn set_full(&mut self, is_full: bool) {
         self.is_full = is_full;
     }

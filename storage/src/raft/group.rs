@@ -52,6 +52,8 @@ pub struct Group {
     pub stored_snapshot: u64,
     /// The index of the newest snapshot that this replica has put off for lack of disk space.
     pub deferred_snapshot: u64,
+    /// The number of fetches that the disk had no room for, since a snapshot was last installed.
+    pub discarded_fetches: u32,
     /// The tick at which this replica became the leader, if it is the leader.
     pub led_since: Option<u64>,
     /// Whether a leadership transfer has started and the new leader has not announced itself yet.
@@ -142,6 +144,7 @@ impl Group {
             fetch: None,
             stored_snapshot: 0,
             deferred_snapshot: 0,
+            discarded_fetches: 0,
             led_since: None,
             is_handed_over: false,
             had_better_peer: false,
@@ -164,6 +167,13 @@ impl Group {
             injected_fault: planted,
             level,
         })
+    }
+
+    /// Abandons the fetch in progress, if any, for lack of disk space.
+    pub fn defer_fetch(&mut self) {
+        if let Some(fetch) = self.fetch.take() {
+            self.deferred_snapshot = fetch.at().index;
+        }
     }
 
     /// Returns whether this replica still needs a snapshot that it has put off.
@@ -483,6 +493,7 @@ impl Group {
         // them.
         self.held.clear();
         self.stalled_ticks = None;
+        self.discarded_fetches = 0;
         let log = self.node.mut_store();
         log.start_after(index, term);
         log.set_conf_state(metadata.get_conf_state().clone());

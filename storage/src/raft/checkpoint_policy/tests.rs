@@ -157,16 +157,20 @@ impl Replica {
         self.settle();
     }
 
-    /// Starts the fetch of a snapshot for group 1.
-    fn offer_snapshot(&mut self, index: u64) {
-        let term = self.core.groups()[1].node.raft.term;
+    /// Returns the groups that are fetching a snapshot.
+    fn fetching(&self) -> Vec<u32> {
+        self.core.groups().iter().filter(|group| group.fetch.is_some()).map(|group| group.id).collect()
+    }
+
+    fn offer_snapshot(&mut self, group: u32, index: u64) {
+        let term = self.core.groups()[group as usize].node.raft.term;
         let mut offer =
             Message { msg_type: MessageType::MsgSnapshot, from: 2, to: 1, term, ..Message::default() };
         let metadata = offer.mut_snapshot().mut_metadata();
         metadata.index = index;
         metadata.term = term;
         metadata.set_conf_state(ConfState::from((vec![1], vec![])));
-        self.receive(Envelope::Raft { group: 1, message: Box::new(offer) });
+        self.receive(Envelope::Raft { group, message: Box::new(offer) });
     }
 
     fn assert_has(&self, number: u8) {
@@ -247,7 +251,7 @@ fn a_snapshot_that_raft_declined_keeps_its_data_until_the_log_passes_it() {
         };
 
         // The replica leads the group, so Raft declines the snapshot once it is stored.
-        replica.offer_snapshot(INDEX);
+        replica.offer_snapshot(1, INDEX);
         replica.receive(page(0));
         (1..36).for_each(|number| drop(replica.put(number).unwrap()));
         (0..36).for_each(|number| replica.delete(number));
@@ -275,11 +279,48 @@ fn a_snapshot_that_raft_declined_keeps_its_data_until_the_log_passes_it() {
 fn a_fetch_that_the_log_has_overtaken_stops_blocking_reclamation() {
     let dir = tempfile::tempdir().unwrap();
     let mut replica = Replica::open(&dir);
-    replica.offer_snapshot(60);
+    replica.offer_snapshot(1, 60);
     (0..48).for_each(|number| drop(replica.put(number).unwrap()));
     replica.tick(1);
     assert!(replica.core.groups()[1].fetch.is_some());
     (0..48).for_each(|number| replica.delete(number));
     replica.wait_a_minute();
     assert!(replica.disk.used_bytes() <= 3 * SEGMENT, "{:?}", replica.disk.list());
+}
+
+#[test]
+fn a_replica_without_room_for_a_second_copy_fetches_one_snapshot_at_a_time() {
+    for (blocks, fetching) in [(8, vec![0, 1]), (64, vec![1])] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut replica = Replica::open(&dir);
+        (0..blocks).for_each(|number| drop(replica.put(number).unwrap()));
+        assert!(!replica.core.status().is_full);
+        replica.offer_snapshot(1, 500);
+        replica.offer_snapshot(0, 500);
+        assert_eq!(replica.fetching(), fetching);
+    }
+}
+
+#[test]
+fn a_snapshot_that_did_not_fit_yields_to_another_group() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut replica = Replica::open(&dir);
+    replica.fill();
+    let value = replica.core.catalog().raw(&Key::block(1, Hash([0; 32])).0).unwrap().unwrap();
+    let row = |number: u8| PageRow {
+        key: Key::block(1, Hash([number; 32])).0,
+        value: value.clone(),
+        parts: vec![vec![0; BLOCK_BYTES].into()],
+    };
+    replica.offer_snapshot(1, 500);
+    let rows = (200..250).map(row).collect();
+    replica.receive(Envelope::Page(Page { group: 1, index: 500, from: 0, rows, total: 50 }));
+    assert!(replica.fetching().is_empty());
+
+    replica.offer_snapshot(1, 500);
+    assert_eq!(replica.fetching(), [1]);
+    replica.offer_snapshot(0, 500);
+    assert_eq!(replica.fetching(), [0]);
+    replica.offer_snapshot(1, 500);
+    assert_eq!(replica.fetching(), [0]);
 }
