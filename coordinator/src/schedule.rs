@@ -320,6 +320,11 @@ impl Scheduler {
         })
     }
 
+    /// Returns whether a node has `build` itself, and need not fetch it from the store.
+    pub fn is_installed(&self, build: &str) -> bool {
+        self.nodes.values().any(|node| node.known_builds().iter().any(|known| known == build))
+    }
+
     /// Returns the build that runs for recordings of `build`: that build or, if no node offers it, the closest QEMU that
     /// one does. The node checks that such a substitute reproduces the recording.
     fn or_substitute<'a>(&'a self, build: &'a str) -> &'a str {

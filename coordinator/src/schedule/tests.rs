@@ -351,6 +351,15 @@ fn builds_are_offered_only_if_one_healthy_node_has_all() {
 }
 
 #[test]
+fn build_that_a_node_could_fetch_is_not_installed() {
+    let mut s = scheduler(JobKind::Replay, 1);
+    let builds = vec![BROUGHT.into(), "qemu-a".into()];
+    s.handle_heartbeat(&v1::HeartbeatRequest { builds, ..heartbeat("one", &[]) }, 0);
+    assert!(s.is_installed("qemu-a"));
+    assert!(s.is_offered(&["qemu-b"]) && !s.is_installed("qemu-b"));
+}
+
+#[test]
 fn stopping_node_releases_its_leases() {
     let mut s = scheduler(JobKind::Replay, 1);
     lease(&mut s, "one", &builds(), 1, 0).unwrap();

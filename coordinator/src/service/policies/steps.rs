@@ -340,11 +340,12 @@ impl Policies {
     ) -> Result<(), Status> {
         read_recordings_or_errors(&self.store, recordings, |(), recording| {
             if let Ok(Recording { manifest, .. }) = recording
-                && self.jobs.scheduler().is_offered(&[&manifest.build])
+                && self.jobs.scheduler().is_installed(&manifest.build)
             {
                 let id = manifest.id.short();
-                report.succeeded -= 1;
-                report.add_failure(format!(
+                // The recording still counts as archived, so it is no backlog.
+                report.result = RunResult::Failed;
+                report.error.get_or_insert(format!(
                     "{} ({id}) is archived, but its QEMU is not; run `heddle archive push {id}`",
                     manifest.name
                 ));

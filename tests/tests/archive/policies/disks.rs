@@ -135,6 +135,7 @@ async fn policy_frees_a_full_store_and_reports_the_qemu_that_did_not_fit() {
     .await;
     let error = step(&run, "archive")["error"].as_str().unwrap_or_default();
     assert!(error.starts_with("q (") && error.contains("but its QEMU is not"), "{run}");
+    assert_eq!(step(&run, "archive")["failed"], 0, "the recording itself is archived: {run}");
     until("the disk to have room", async || (!site.client.store.replicas().await[0].full).then_some(()))
         .await;
     // That room may not suffice for QEMU.
