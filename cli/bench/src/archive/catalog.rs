@@ -44,7 +44,10 @@ pub(super) async fn run(rows: &mut Rows, dir: &Path, command: &BenchArchive) -> 
 async fn evict(home: &Path, record: impl FnOnce() -> Result<()>) -> Result<f64> {
     let cluster = start_cluster(home, 1).await?;
     record()?;
-    run_heddle(home, &["archive", "push", "-l", "name"])?;
+    // The first push may store QEMU, which only the second evicts.
+    for _ in 0..2 {
+        run_heddle(home, &["archive", "push", "-l", "name"])?;
+    }
     let store = Cluster::in_dir(home)?.store;
     let mut bytes = 0;
     let mut backoff = Backoff::new(POLL, POLL).with_timeout(Duration::from_secs(120));
