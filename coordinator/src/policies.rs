@@ -87,6 +87,9 @@ pub struct Record {
     /// Whether the disks have been above the threshold ever since the last disk run started.
     #[serde(skip)]
     has_stayed_above: bool,
+    /// Whether the disks are above the threshold, and the last search found nothing to archive.
+    #[serde(skip)]
+    pub is_out_of_recordings: bool,
 }
 
 impl Record {
@@ -244,7 +247,9 @@ impl Record {
     /// Notes a measurement of the replicas' disks.
     pub fn observe_disks(&mut self, disks: &[DiskUsage]) {
         self.disks = disks.into();
-        self.has_stayed_above &= self.disk_excess().is_some();
+        let is_above = self.disk_excess().is_some();
+        self.has_stayed_above &= is_above;
+        self.is_out_of_recordings &= is_above;
     }
 
     /// Returns the amount that a disk run would have to archive now, or `None` if none is due.
@@ -277,6 +282,7 @@ impl Record {
             self.current_disk_run =
                 Some(Run { started_unix_ms, current_step: Some(Step::Archive), ..Run::default() });
             self.has_stayed_above = true;
+            self.is_out_of_recordings = false;
         }
     }
 
@@ -380,6 +386,7 @@ impl Record {
     pub fn details(&self, now: u64) -> PolicyDetails {
         let mut details = PolicyDetails::new(self.view(now), self.grace_seconds, self.is_deletion_stopped);
         details.max_disk_percent = self.max_disk_percent;
+        details.is_out_of_recordings = self.is_out_of_recordings;
         details.disk_used_percent = self.max_disk_percent.and(disk::used_percent(&self.disks));
         details.disk_runs = self.disk_runs.iter().chain(&self.current_disk_run).cloned().collect();
         details

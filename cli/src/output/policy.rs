@@ -118,7 +118,12 @@ pub fn description(view: &PolicyDetails) -> String {
             .push(("Backlog", format!("{} due for the archive", counted(view.archive_backlog, "recording"))));
     }
     if policy.max_disk_percent.is_some() {
-        let usage = view.disk_used_percent.map(|percent| format!("{percent}% in use on the fullest replica"));
+        let excess = match view.is_out_of_recordings {
+            true => "; that is too much, but nothing is left to archive",
+            false => "",
+        };
+        let usage =
+            view.disk_used_percent.map(|percent| format!("{percent}% in use on the fullest replica{excess}"));
         fields.push(("Disk", usage.unwrap_or("not measured yet".into())));
     }
     let mut lines =

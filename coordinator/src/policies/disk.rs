@@ -5,6 +5,8 @@ use heddle_store::wire::DiskUsage;
 
 /// A run frees space down to this percentage of the threshold, so that the next recording does not start another run.
 const TARGET_PERCENT: u128 = 90;
+/// The highest threshold, as a percentage of the usage at which a replica may refuse data.
+const USABLE_PERCENT: u128 = 90;
 /// Runs stop doubling at this number of recordings, because each failure is written to a store that is short of space.
 const DOUBLING_MAX: u64 = 10_000;
 
@@ -39,8 +41,10 @@ pub fn is_at_target(disks: &[DiskUsage], percent: u8) -> bool {
     !disks.is_empty() && disks.iter().all(|disk| disk.used_bytes <= target_bytes(disk, percent))
 }
 
+/// Returns the usage at which archiving starts. A small disk refuses data below `percent`, so it starts earlier.
 fn threshold_bytes(disk: &DiskUsage, percent: u8) -> u128 {
-    u128::from(disk.total_bytes) * u128::from(percent) / 100
+    let usable = u128::from(disk.total_bytes.saturating_sub(disk.spare_bytes));
+    (u128::from(disk.total_bytes) * u128::from(percent) / 100).min(usable * USABLE_PERCENT / 100)
 }
 
 fn target_bytes(disk: &DiskUsage, percent: u8) -> u64 {
@@ -71,7 +75,7 @@ mod tests {
     use heddle_proto::policy::{Step, StepReport};
 
     fn disk(used_bytes: u64, total_bytes: u64) -> DiskUsage {
-        DiskUsage { used_bytes, total_bytes, live_bytes: used_bytes }
+        DiskUsage { used_bytes, total_bytes, live_bytes: used_bytes, spare_bytes: 0 }
     }
 
     #[test]
@@ -82,6 +86,16 @@ mod tests {
         assert_eq!(bytes(&[disk(501, 1000), disk(501, 4000)]), Some(51));
         assert_eq!(bytes(&[disk(600, 1000), disk(3000, 4000)]), Some(1200));
         assert_eq!(used_percent(&[disk(501, 1000), disk(501, 4000)]), Some(51));
+    }
+
+    #[test]
+    fn small_disk_is_relieved_before_it_refuses_data() {
+        let bytes = |used| {
+            let small = DiskUsage { spare_bytes: 400, ..disk(used, 1000) };
+            Excess::of(&[small], 90, None).map(|excess| excess.bytes)
+        };
+        assert_eq!(bytes(540), None);
+        assert_eq!(bytes(541), Some(55));
     }
 
     #[test]

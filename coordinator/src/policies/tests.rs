@@ -206,7 +206,7 @@ fn limiting_disks(used_bytes: u64) -> Record {
 }
 
 fn observe(record: &mut Record, used_bytes: u64) {
-    record.observe_disks(&[DiskUsage { used_bytes, total_bytes: 100, live_bytes: 0 }]);
+    record.observe_disks(&[DiskUsage { used_bytes, total_bytes: 100, ..DiskUsage::default() }]);
 }
 
 fn run_for_disks(record: &mut Record, result: RunResult, succeeded: u64, now: u64) {

@@ -61,6 +61,9 @@ pub struct PolicyDetails {
     pub max_disk_percent: Option<u8>,
     /// The usage of the fullest disk, if the policy limits it and a replica has reported it.
     pub disk_used_percent: Option<u8>,
+    /// Whether that disk is above the limit, and the policy has nothing left to archive.
+    #[serde(default)]
+    pub is_out_of_recordings: bool,
     /// The latest runs that the disks' usage has started, oldest first. The last one may be in progress.
     #[serde(default)]
     pub disk_runs: Vec<Run>,
@@ -78,6 +81,7 @@ impl PolicyDetails {
             is_deletion_stopped,
             max_disk_percent: None,
             disk_used_percent: None,
+            is_out_of_recordings: false,
             disk_runs: vec![],
         }
     }

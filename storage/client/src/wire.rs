@@ -49,27 +49,33 @@ pub struct DiskUsage {
     pub total_bytes: u64,
     /// The size of the data that the replica's catalog refers to.
     pub live_bytes: u64,
+    /// The part of the size that `used_bytes` may not have reached when the replica starts to refuse data.
+    pub spare_bytes: u64,
 }
 
 impl DiskUsage {
     /// Reads the usage from metadata. Releases before 0.8.0 send none.
     pub fn of(metadata: &MetadataMap) -> Option<DiskUsage> {
-        let [used_bytes, total_bytes, live_bytes] = read_numbers(metadata, DISK_KEY)?;
-        Some(DiskUsage { used_bytes, total_bytes, live_bytes })
+        let [used_bytes, total_bytes, live_bytes, spare_bytes] = read_numbers(metadata, DISK_KEY)?;
+        Some(DiskUsage { used_bytes, total_bytes, live_bytes, spare_bytes })
     }
 
     /// Adds the usage to metadata.
     pub fn add_to(self, metadata: &mut MetadataMap) {
-        add_numbers(metadata, DISK_KEY, [self.used_bytes, self.total_bytes, self.live_bytes]);
+        add_numbers(
+            metadata,
+            DISK_KEY,
+            [self.used_bytes, self.total_bytes, self.live_bytes, self.spare_bytes],
+        );
     }
 }
 
-fn read_numbers(metadata: &MetadataMap, key: &str) -> Option<[u64; 3]> {
+fn read_numbers<const N: usize>(metadata: &MetadataMap, key: &str) -> Option<[u64; N]> {
     let bytes = metadata.get_bin(key)?.to_bytes().ok()?;
     Some(bytes.as_chunks().0.first_chunk()?.map(u64::from_le_bytes))
 }
 
-fn add_numbers(metadata: &mut MetadataMap, key: &'static str, numbers: [u64; 3]) {
+fn add_numbers<const N: usize>(metadata: &mut MetadataMap, key: &'static str, numbers: [u64; N]) {
     metadata.insert_bin(key, MetadataValue::from_bytes(numbers.map(u64::to_le_bytes).as_flattened()));
 }
 

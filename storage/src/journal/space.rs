@@ -48,6 +48,12 @@ impl Segments {
         self.disk.used_bytes()
     }
 
+    /// Returns the most space that holds no data when the disk becomes full: the reserve, a new segment, and the room that
+    /// is just too small for the next one.
+    pub fn spare_bytes(&self) -> u64 {
+        self.reserve_bytes() + 2 * self.segment_bytes
+    }
+
     /// Returns how many bytes can still be written if the reserve is used too.
     pub fn writable_bytes(&self) -> u64 {
         self.remaining_capacity().saturating_add(self.space.short_bytes.load(Ordering::Relaxed))

@@ -162,7 +162,8 @@ impl Core {
             }
             Input::Full(is_full) => {
                 if is_full != self.space.is_full() {
-                    tracing::warn!(is_full, "the disk has become full or has free space again");
+                    let change = if is_full { "is full" } else { "has free space again" };
+                    tracing::warn!(is_full, "the disk {change}");
                 }
                 self.space.set_full(is_full);
             }

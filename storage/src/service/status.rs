@@ -26,6 +26,7 @@ pub(crate) fn disk_usage(segments: &Segments, catalog: &Catalog) -> Result<DiskU
         used_bytes: (used + kept).saturating_sub(segments.total_bytes()),
         total_bytes: used + segments.free_bytes()?,
         live_bytes: live.values().sum(),
+        spare_bytes: segments.spare_bytes(),
     })
 }
 

@@ -94,6 +94,14 @@ impl Policies {
             let started = Instant::now();
             let due = self.selection().choose_for_disk(&record.policy, excess).await?;
             if due.is_empty() {
+                if let Some(record) = self.records.lock().get_mut(name)
+                    && !std::mem::replace(&mut record.is_out_of_recordings, true)
+                {
+                    tracing::warn!(
+                        policy = name,
+                        "a disk is above the limit, but nothing is left to archive"
+                    );
+                }
                 return Ok(started.elapsed() * FRUITLESS_FACTOR);
             }
             let start = |current: &mut Record, now| {

@@ -104,6 +104,16 @@ async fn oldest_recordings_leave_a_disk_that_passes_the_threshold() {
     relieved(&site, 15).await;
     assert_eq!(site.names("recordings").split(' ').count(), 12);
     site.heddle("replay -l name").expect(0);
+
+    site.heddle("policy set disks -l name=none --max-disk 1%").expect(0);
+    until("the policy to report that it cannot free the disk", async || {
+        site.heddle("describe policy disks")
+            .expect(0)
+            .out
+            .contains("nothing is left to archive")
+            .then_some(())
+    })
+    .await;
     site.cluster.stop().await;
 }
 
