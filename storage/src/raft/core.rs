@@ -380,9 +380,11 @@ impl Core {
             let group = &mut self.groups[id as usize];
             group.retry_stalled(&self.catalog)?;
             if group.is_leader() && group.node.store().take_snapshot_request() {
-                let first = group.node.raft.raft_log.first_index();
-                let lagging = group.node.raft.prs().iter().filter(|(_, progress)| progress.next_idx < first);
-                if is_snapshot_due(lagging.filter_map(|(peer, _)| self.links.lacks_space(*peer)), now) {
+                let lacks_space = |peer| match peer == self.config.id {
+                    true => Some(self.space.is_full()),
+                    false => self.links.lacks_space(peer),
+                };
+                if is_snapshot_due(&group.node.raft, lacks_space, now) {
                     self.snapshots.request(id);
                 }
             }

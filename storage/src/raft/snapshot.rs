@@ -15,6 +15,7 @@ use crate::state::schema::{GroupRow, journal_locations, relocated};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, Message};
+use raft::{Raft, Storage};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -29,12 +30,23 @@ const SNAPSHOT_IDLE_TICKS: u64 = 200;
 const FULL_PERIOD_TICKS: u64 = 1200;
 const FULL_WINDOW_TICKS: u64 = 50;
 
-/// Returns whether to make a snapshot. `are_full` has one item for each reachable follower that lags.
+/// Returns whether a leader makes a snapshot. `lacks_space` returns `None` for a replica that is unreachable.
 ///
 /// The leader frees no space while it offers a snapshot, so it makes only periodic offers to full followers. Those offers
-/// are still needed, because a snapshot that omits deleted data may free the follower's disk.
-pub(crate) fn is_snapshot_due(are_full: impl Iterator<Item = bool>, now: u64) -> bool {
-    are_full.min() != Some(true) || now % FULL_PERIOD_TICKS < FULL_WINDOW_TICKS
+/// are still needed, because a snapshot that omits deleted data may free the follower's disk. A group without a quorum
+/// does not wait, unless the leader has to free space itself.
+pub(crate) fn is_snapshot_due(
+    leader: &Raft<impl Storage>,
+    lacks_space: impl Fn(u64) -> Option<bool>,
+    now: u64,
+) -> bool {
+    let first = leader.raft_log.first_index();
+    let reachable = leader.prs().iter().filter(|(id, _)| lacks_space(**id).is_some());
+    let (lagging, current): (Vec<_>, Vec<_>) = reachable.partition(|(_, progress)| progress.next_idx < first);
+    let has_quorum = leader.prs().has_quorum(&current.iter().map(|(id, _)| **id).collect());
+    let is_urgent = !has_quorum && lacks_space(leader.id) == Some(false);
+    let are_full = lagging.iter().filter_map(|(id, _)| lacks_space(**id));
+    is_urgent || are_full.min() != Some(true) || now % FULL_PERIOD_TICKS < FULL_WINDOW_TICKS
 }
 
 /// The snapshots that a replica offers to lagging followers, at most one per group.
@@ -299,12 +311,28 @@ mod tests {
 
     #[test]
     fn full_follower_leaves_the_leader_time_to_free_space() {
-        let ticks = |are_full: &[bool]| {
-            (0..FULL_PERIOD_TICKS).filter(|now| is_snapshot_due(are_full.iter().copied(), *now)).count()
-                as u64
+        // Replica 1 leads, and the log starts at entry 2.
+        let ticks = |lagging: &[u64], full: &[u64], unreachable: &[u64]| {
+            let storage = raft::storage::MemStorage::new();
+            let mut start = raft::eraftpb::Snapshot::default();
+            start.mut_metadata().index = 1;
+            start.mut_metadata().set_conf_state(ConfState::from((vec![1, 2, 3], vec![])));
+            storage.wl().apply_snapshot(start).unwrap();
+            let mut leader =
+                Raft::new(&raft::Config::new(1), storage, &slog::Logger::root(slog::Discard, slog::o!()))
+                    .unwrap();
+            for id in 1..=3 {
+                leader.mut_prs().get_mut(id).unwrap().next_idx = if lagging.contains(&id) { 1 } else { 2 };
+            }
+            let lacks_space = |id| (!unreachable.contains(&id)).then(|| full.contains(&id));
+            (0..FULL_PERIOD_TICKS).filter(|now| is_snapshot_due(&leader, lacks_space, *now)).count() as u64
         };
-        assert_eq!([ticks(&[]), ticks(&[true, false])], [FULL_PERIOD_TICKS; 2]);
-        assert!((1..FULL_PERIOD_TICKS / 2 - SNAPSHOT_IDLE_TICKS).contains(&ticks(&[true])));
+        assert_eq!(ticks(&[2], &[], &[]), FULL_PERIOD_TICKS);
+        assert_eq!(ticks(&[2, 3], &[1, 2], &[]), FULL_PERIOD_TICKS);
+        assert!((1..FULL_PERIOD_TICKS / 2 - SNAPSHOT_IDLE_TICKS).contains(&ticks(&[2], &[2], &[])));
+        assert_eq!(ticks(&[2], &[2], &[3]), FULL_PERIOD_TICKS, "the group has no quorum");
+        assert_eq!(ticks(&[2, 3], &[2, 3], &[]), FULL_PERIOD_TICKS, "the group has no quorum");
+        assert_eq!(ticks(&[2, 3], &[1, 2, 3], &[]), FULL_WINDOW_TICKS, "the leader must free space");
     }
 
     #[test]
