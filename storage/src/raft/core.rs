@@ -274,8 +274,10 @@ impl Core {
             return Ok(());
         }
         let at = EntryId { index: metadata.index, term: metadata.term };
+        // A new leader may offer the same index as one that has died.
+        let is_repeated = |fetch: &Fetch| fetch.at() == at && fetch.message.from == message.from;
         // Never abandon a snapshot that is being installed, because Raft may already have seen it.
-        if group.fetch.as_ref().is_some_and(|fetch| fetch.at() == at || fetch.is_installing()) {
+        if group.fetch.as_ref().is_some_and(|fetch| is_repeated(fetch) || fetch.is_installing()) {
             return Ok(());
         }
         let from = message.from;

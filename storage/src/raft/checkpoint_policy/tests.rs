@@ -324,3 +324,14 @@ fn a_snapshot_that_did_not_fit_yields_to_another_group() {
     replica.offer_snapshot(1, 500);
     assert_eq!(replica.fetching(), [0]);
 }
+
+#[test]
+fn a_fetch_moves_to_a_new_leader_that_offers_the_same_index() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut replica = Replica::open(&dir);
+    replica.offer_snapshot(1, 500);
+    let mut offer = replica.core.groups()[1].fetch.as_ref().unwrap().message.clone();
+    offer.from = 3;
+    replica.receive(Envelope::Raft { group: 1, message: Box::new(offer) });
+    assert_eq!(replica.core.groups()[1].fetch.as_ref().unwrap().message.from, 3);
+}
