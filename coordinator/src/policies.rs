@@ -164,6 +164,7 @@ impl Record {
         self.grace_seconds = grace_seconds;
         self.max_disk_percent = max_disk_percent;
         self.disks.clear();
+        self.is_out_of_recordings = false;
         true
     }
 
