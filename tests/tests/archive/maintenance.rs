@@ -1,5 +1,6 @@
 //! Tests the work that nodes do with no command attached: maintenance tasks, the quota and the notes of damage.
 
+use crate::policies::disks::record_command;
 use heddle_archive::cost::Cost;
 use heddle_archive::quota;
 use heddle_coordinator_client::{Entry, JobSpec, Recording, Request, Work, submit};
@@ -26,7 +27,6 @@ impl Site {
     async fn start(nodes: u64, recordings: &[&str]) -> Site {
         let site = Site { processes: Processes::start(nodes, 3000).await, dir: TempDir::new().unwrap() };
         for name in recordings {
-            // The recordings must have similar sizes. With `--until`, the guest runs on for a varying time.
             site.heddle(&["record", "builtin", "--name", name, "--snapshot-every", "0"]).await;
         }
         site
@@ -189,12 +189,16 @@ async fn long_task_takes_no_slot_and_survives_crashes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_enforce_the_quota_but_update_labels() {
-    let names = ["a", "b", "c", "d"];
-    let site = Site::start(2, &names).await;
+    let names = ["r0", "r1", "r2", "r3"];
+    let site = Site::start(2, &[]).await;
+    // The recordings must have similar sizes, but the bundled guest runs longer on a busy host.
+    for number in 0..names.len() as u64 {
+        site.heddle(&Vec::from_iter(record_command(site.dir.path(), number, 1).split(' '))).await;
+    }
     let url = site.url("archive");
     let catalog = site.processes.client.catalog();
     site.heddle(&["archive", "set", &url]).await;
-    site.heddle(&["archive", "push", "a"]).await;
+    site.heddle(&["archive", "push", "r0"]).await;
     let archive = catalog.archive().await.unwrap();
     let mut rest = vec![];
     let mut sizes = vec![];
@@ -222,10 +226,10 @@ async fn nodes_enforce_the_quota_but_update_labels() {
     assert_eq!(quota::estimate(&catalog).await.unwrap(), archive.bytes().await.unwrap());
 
     site.heddle(&["archive", "set", &url, "--quota", "1K"]).await;
-    site.heddle(&["label", "a", "legal-hold=case-7"]).await;
-    site.heddle(&["label", "a", "suite=nightly"]).await;
-    site.heddle(&["archive", "push", "a"]).await;
-    assert!(heddle_archive::format::is_current(&site.recording("a").await.row));
+    site.heddle(&["label", "r0", "legal-hold=case-7"]).await;
+    site.heddle(&["label", "r0", "suite=nightly"]).await;
+    site.heddle(&["archive", "push", "r0"]).await;
+    assert!(heddle_archive::format::is_current(&site.recording("r0").await.row));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,6 @@
 //! Tests the commands of policies against a real cluster, whose archive is a directory.
 
-mod disks;
+pub(crate) mod disks;
 mod rollback;
 mod trash;
 mod unattended;

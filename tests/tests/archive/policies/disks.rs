@@ -29,7 +29,7 @@ fn mount(dir: &Path, home: &Path, replica: u64, bytes: u64) -> Device {
 
 /// Writes firmware with random data that no other recording shares, and returns the command that records it. A replay
 /// compares that data, because it is in the guest's RAM.
-fn record_command(dir: &Path, number: u64, mebibytes: usize) -> String {
+pub(crate) fn record_command(dir: &Path, number: u64, mebibytes: usize) -> String {
     let mut image = vec![0; mebibytes << 20];
     rand::rngs::StdRng::seed_from_u64(number).fill_bytes(&mut image);
     image[..16].copy_from_slice(POWER_OFF.map(u32::to_le_bytes).as_flattened());
