@@ -124,8 +124,13 @@ impl StepReport {
 
     /// Counts a failure, and keeps its error if it is the first.
     pub fn add_failure(&mut self, error: String) {
-        self.result = RunResult::Failed;
         self.failed += 1;
+        self.add_error(error);
+    }
+
+    /// Fails the step without counting a failed recording, and keeps the error if it is the first.
+    pub fn add_error(&mut self, error: String) {
+        self.result = RunResult::Failed;
         self.error.get_or_insert(error);
     }
 }

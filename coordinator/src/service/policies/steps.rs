@@ -343,9 +343,8 @@ impl Policies {
                 && self.jobs.scheduler().is_installed(&manifest.build)
             {
                 let id = manifest.id.short();
-                // The recording still counts as archived, so it is no backlog.
-                report.result = RunResult::Failed;
-                report.error.get_or_insert(format!(
+                // The recording itself is archived, so it must not count toward the backlog.
+                report.add_error(format!(
                     "{} ({id}) is archived, but its QEMU is not; run `heddle archive push {id}`",
                     manifest.name
                 ));
