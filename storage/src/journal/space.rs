@@ -48,8 +48,8 @@ impl Segments {
         self.disk.used_bytes()
     }
 
-    /// Returns the most space that holds no data when the disk becomes full: the reserve, a new segment, and the room that
-    /// is just too small for the next one.
+    /// Returns how many bytes may still be unused when the disk counts as full. That is the reserve, an empty segment, and
+    /// free space that is just too small for another segment.
     pub fn spare_bytes(&self) -> u64 {
         self.reserve_bytes() + 2 * self.segment_bytes
     }

@@ -52,7 +52,7 @@ pub struct Group {
     pub stored_snapshot: u64,
     /// The index of the newest snapshot that this replica has put off for lack of disk space.
     pub deferred_snapshot: u64,
-    /// The number of fetches that the disk had no room for, since a snapshot was last installed.
+    /// How many fetches were discarded because the disk was full. Installing a snapshot resets this count.
     pub discarded_fetches: u32,
     /// The tick at which this replica became the leader, if it is the leader.
     pub led_since: Option<u64>,

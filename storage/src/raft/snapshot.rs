@@ -45,8 +45,8 @@ pub(crate) fn is_snapshot_due(
     let (lagging, current): (Vec<_>, Vec<_>) = reachable.partition(|(_, progress)| progress.next_idx < first);
     let has_quorum = leader.prs().has_quorum(&current.iter().map(|(id, _)| **id).collect());
     let is_urgent = !has_quorum && lacks_space(leader.id) == Some(false);
-    let are_full = lagging.iter().filter_map(|(id, _)| lacks_space(**id));
-    is_urgent || are_full.min() != Some(true) || now % FULL_PERIOD_TICKS < FULL_WINDOW_TICKS
+    let are_all_full = !lagging.is_empty() && lagging.iter().all(|(id, _)| lacks_space(**id) == Some(true));
+    is_urgent || !are_all_full || now % FULL_PERIOD_TICKS < FULL_WINDOW_TICKS
 }
 
 /// The snapshots that a replica offers to lagging followers, at most one per group.
