@@ -6,8 +6,8 @@
 //!
 //! Writes use direct I/O (`O_DIRECT`) where the file system supports it, to save CPU time. With buffered
 //! writes and three replicas on two cores, copying into the page cache took half of the CPU time. Throughput
-//! is about the same either way (571 and 551 MB/s at 64 KiB). Followers and new readers get recent entries
-//! from the Raft log's cache instead of the page cache.
+//! is about the same either way (571 and 551 MB/s at 64 KiB). Followers get recent entries from the Raft
+//! log's cache instead of the page cache.
 //!
 //! # Recovery after a crash
 //!

@@ -16,7 +16,7 @@ use crate::state::command::{self, ENTRY_BYTES, Proposal};
 use crate::state::schema::{GroupRow, Key};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeV2, Entry, Message, MessageType};
-use raft::{Config, RawNode, ReadState, StateRole};
+use raft::{Config, ProgressState, RawNode, ReadState, StateRole};
 use std::collections::BTreeMap;
 
 /// The minimum election timeout, in ticks. Each actual timeout is random, up to twice as long.
@@ -226,8 +226,18 @@ impl Group {
         for (_, senders) in old.into_iter().filter_map(|context| self.reads.remove(&context)) {
             senders.into_iter().for_each(|sender| drop(sender.send(Err(RequestError::Retry))));
         }
+        self.uncache_delivered();
         self.had_better_peer &= self.is_leader();
         self.led_since = if self.is_leader() { self.led_since.or(Some(now)) } else { None };
+    }
+
+    /// Frees the cached entries that neither this replica nor a follower still needs. They are slices of network buffers,
+    /// so keeping them would fragment the heap.
+    fn uncache_delivered(&mut self) {
+        let peers = self.node.raft.prs().iter().map(|(_, peer)| peer);
+        let following = peers.filter(|peer| self.is_leader() && peer.state == ProgressState::Replicate);
+        let delivered = following.map(|peer| peer.matched).fold(self.applied.index, u64::min);
+        self.node.mut_store().uncache(delivered);
     }
 
     /// Returns whether this replica leads the group, and every follower has all of its entries.

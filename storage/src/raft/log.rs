@@ -274,12 +274,24 @@ impl RaftLog {
         if let Some(slot) = slot.filter(|slot| slot.term == term) {
             slot.at = Some(at);
         }
-        while self.cached_bytes > self.cache_bytes_max && self.cached_from < self.last() {
-            let i = (self.cached_from - before - 1) as usize;
-            let Some(slot) = self.slots.get_mut(i).filter(|slot| slot.at.is_some()) else { break };
-            self.cached_bytes -= slot.data.take().map_or(0, |data| data.len());
-            self.cached_from += 1;
-        }
+        while self.cached_bytes > self.cache_bytes_max
+            && self.cached_from < self.last()
+            && self.uncache_first()
+        {}
+    }
+
+    /// Drops the durable entries up to and including `index` from the cache.
+    pub fn uncache(&mut self, index: u64) {
+        while self.cached_from <= index && self.uncache_first() {}
+    }
+
+    /// Drops the first cached entry's data if the entry is durable, and returns whether it did.
+    fn uncache_first(&mut self) -> bool {
+        let slot = self.slots.get_mut((self.cached_from - self.before.index - 1) as usize);
+        let Some(slot) = slot.filter(|slot| slot.at.is_some()) else { return false };
+        self.cached_bytes -= slot.data.take().map_or(0, |data| data.len());
+        self.cached_from += 1;
+        true
     }
 
     /// Reads an entry. The outer result is an error if the entry is not in the log. The inner result is an
