@@ -355,8 +355,9 @@ impl Journal {
 
     /// Writes and syncs `frames`, and returns the location of each frame's data.
     ///
-    /// After [`Error::Full`], nothing was written and the call can be retried. After any other error, the
-    /// journal must not be written again, because the state of a file after a failed sync is unknown.
+    /// After [`Error::Full`], the call can be retried. It has written nothing, unless the frames need several new
+    /// segments; then no other write may precede the retry. After any other error, the journal must not be written
+    /// again, because the state of a file after a failed sync is unknown.
     pub fn append(&mut self, frames: &[Frame]) -> Result<Vec<Location>, Error> {
         if frames.iter().any(|frame| frame.data.len() > DATA_BYTES_MAX) {
             return Err(Error::Row(format!("cannot write a frame of more than {DATA_BYTES_MAX} bytes")));
@@ -370,13 +371,14 @@ impl Journal {
         }
         self.close_if_requested()?;
         // The next segment must exist before anything is written.
-        if self.count_that_fit(frames) < frames.len() {
-            self.prepare_next(bytes)?;
+        let fitting = self.count_that_fit(frames);
+        if fitting < frames.len() {
+            self.next = NextSegment::Ready(self.take_next(&frames[fitting..])?);
         }
         while from < frames.len() {
             let to = from + self.count_that_fit(&frames[from..]);
             if to == from {
-                self.roll()?;
+                self.roll(&frames[from..])?;
                 continue;
             }
             self.write_batch(&frames[from..to], &mut locations)?;
@@ -476,14 +478,10 @@ impl Journal {
         frames.iter().take_while(fits).count()
     }
 
-    /// Switches to the next segment and writes its opening frame.
-    fn roll(&mut self) -> Result<(), Error> {
+    /// Switches to the next segment and writes its opening frame. `frames` are the frames that remain to be written.
+    fn roll(&mut self, frames: &[Frame]) -> Result<(), Error> {
         self.sync()?;
-        self.join_next()?;
-        let Prepared { file, is_reused } = match std::mem::replace(&mut self.next, NextSegment::None) {
-            NextSegment::Ready(prepared) => prepared,
-            _ => self.segments.prepare(self.number + 1)?,
-        };
+        let Prepared { file, is_reused } = self.take_next(frames)?;
         let opening = Opening {
             previous_end: self.end,
             scan_from: self.segments.scan_from(),

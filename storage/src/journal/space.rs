@@ -5,8 +5,8 @@
 //! needed to free space. They go to *short segments*, which are allocated from the reserve and reclaimed like
 //! other segments. A replica can therefore stay full indefinitely and still make progress.
 
-use super::frame::BLOCK;
-use super::{FIRST_SEGMENT_BYTES, Journal, NextSegment, Segments, files::lock};
+use super::frame::{BLOCK, Frame};
+use super::{FIRST_SEGMENT_BYTES, Journal, NextSegment, Prepared, Segments, files::lock};
 use crate::error::{Error, IoContext};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -41,6 +41,11 @@ impl Segments {
     /// Returns the length of each segment in use, by number.
     pub fn lengths(&self) -> BTreeMap<u64, u64> {
         lock(&self.files).lengths()
+    }
+
+    /// Returns the total length of the files that are prepared or recycled.
+    pub fn unused_file_bytes(&self) -> u64 {
+        self.total_bytes().saturating_sub(self.lengths().values().sum())
     }
 
     /// Returns the space that all files of the file system use, in bytes.
@@ -121,27 +126,24 @@ impl Journal {
         self.measured_in = self.number;
     }
 
-    /// Prepares the next segment for frames of `bytes` bytes. Uses the reserved disk space if the disk is
-    /// full.
-    pub(super) fn prepare_next(&mut self, bytes: usize) -> Result<(), Error> {
-        match self.join_next() {
-            Ok(()) if matches!(self.next, NextSegment::Ready(_)) => return Ok(()),
+    /// Returns the next segment. If the disk is full, uses its reserve, provided that all of `frames` fit there.
+    pub(super) fn take_next(&mut self, frames: &[Frame]) -> Result<Prepared, Error> {
+        match (self.join_next(), std::mem::replace(&mut self.next, NextSegment::None)) {
+            (Ok(()), NextSegment::Ready(prepared)) => return Ok(prepared),
             // The background thread found the disk full or prepared nothing. Try again here, because space
             // may have been freed since.
-            Ok(()) | Err(Error::Full { .. }) => {}
-            Err(error) => return Err(error),
+            (Ok(()) | Err(Error::Full { .. }), _) => {}
+            (Err(error), _) => return Err(error),
         }
         let (length, floor) = self.segments.short_segment();
-        // Allow an eighth of the segment for its header and its opening frame.
-        let fits = (bytes + BLOCK) as u64 <= length - length / 8;
         let regular = self.segments.prepare(self.number + 1);
         self.next_failed = matches!(regular, Err(Error::Full { .. }));
-        let prepared = match regular {
-            Err(Error::Full { .. }) if fits => self.segments.prepare_sized(self.number + 1, length, floor),
-            prepared => prepared,
-        };
-        self.next = NextSegment::Ready(prepared?);
-        Ok(())
+        match (regular, count_segments(frames, length)) {
+            (Err(Error::Full { .. }), Some(count)) => {
+                self.segments.prepare_sized(self.number + 1, length, floor + (count - 1) * length)
+            }
+            (prepared, _) => prepared,
+        }
     }
 
     /// Continues in a new segment if [`Segments::close_early`] asked for it and there is space.
@@ -149,10 +151,29 @@ impl Journal {
         if self.segments.space.to_close.swap(0, Ordering::Relaxed) != self.number {
             return Ok(());
         }
-        match self.prepare_next(0) {
-            Ok(()) => self.roll().and_then(|()| self.sync()),
+        match self.roll(&[]) {
+            Ok(()) => self.sync(),
             Err(Error::Full { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
+}
+
+/// Returns how many segments of `length` bytes the frames need, or `None` if a frame is too long.
+fn count_segments(frames: &[Frame], length: u64) -> Option<u64> {
+    // Allow an eighth of the segment for its header and its opening frame.
+    let room = (length - length / 8) as usize - BLOCK;
+    let mut count = 1;
+    let mut used = 0;
+    for bytes in frames.iter().map(Frame::bytes) {
+        if bytes > room {
+            return None;
+        }
+        if used + bytes > room {
+            count += 1;
+            used = 0;
+        }
+        used += bytes;
+    }
+    Some(count)
 }

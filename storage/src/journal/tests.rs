@@ -124,7 +124,7 @@ fn ignores_a_stale_opening_frame_behind_a_new_batch_header() {
     let (_, mut journal) = reopen(dir.path()).unwrap();
     let frames = [entry(1, vec![7; 100])];
     journal.append(&frames).unwrap();
-    journal.roll().unwrap();
+    journal.roll(&[]).unwrap();
     drop(journal);
     // The second file once held the first segment, and only the header of its new opening has reached the disk.
     let at = BLOCK + BATCH_BYTES;
