@@ -8,8 +8,8 @@ use crate::raft::reclaim::Usage;
 use crate::raft::snapshot::{Fetch, SnapshotSource, SnapshotSources};
 use crate::raft::{CoreConfig, Group, ShutdownRequest};
 use crate::state::catalog::{Catalog, PendingChanges};
+use crate::state::levels::CARRIED_ENTRIES;
 use crate::state::maintenance::{Checkpoint, Job, JobResult};
-use crate::state::schema::GroupRow;
 use protobuf::Message as _;
 use raft::eraftpb::ConfState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +22,9 @@ const CHECKPOINT_RATIO: u64 = 8;
 /// many bytes plus `LAST_CHECKPOINT_RATIO` times the size of a checkpoint.
 const LAST_CHECKPOINT_BYTES: u64 = 16 << 20;
 const LAST_CHECKPOINT_RATIO: u64 = 4;
+
+/// A checkpoint carries about one of a group's entries for each this many bytes of a segment, so that its list fits.
+const CARRIED_FRACTION: u64 = 4096;
 
 /// The interval, in ticks, between checks for space that can be reclaimed.
 const RECLAIM_TICKS: u64 = 100;
@@ -96,6 +99,11 @@ impl CheckpointPolicy {
 
     pub(crate) fn is_job_running(&self) -> bool {
         self.is_job_running
+    }
+
+    /// Returns whether the running job moves live data.
+    pub(crate) fn is_compacting(&self) -> bool {
+        self.is_job_running && self.is_compacted
     }
 
     /// Makes the next tick check for reclaimable space.
@@ -176,26 +184,30 @@ impl CheckpointPolicy {
                     self.truncate_log(groups, snapshots, id, applied);
                 }
             }
-            let rows: Vec<(u32, GroupRow)> = groups.iter().map(|group| (group.id, group.row())).collect();
-            let current = self.newest_segment;
-            let first_unapplied = |group: &Group| group.node.store().segment_from(group.applied.index + 1);
-            let scan_from = groups.iter().filter_map(first_unapplied).fold(current, u64::min);
-            let first_kept = |group: &Group| group.node.store().segment_from(0);
-            let below = groups.iter().filter_map(first_kept).fold(scan_from, u64::min);
-            let live = self.catalog.live();
-            let may_recycle = may_recycle(groups, snapshots) && job.snapshots.is_empty();
+            let scan_from = self.scan_from(groups);
+            let reclaimable = self.reclaimable(groups, scan_from, |_| 0);
             job.releases_pool = self.reclaiming.is_quiet;
             if !self.is_compacted && (reclaims || !is_last) {
-                job.victims = self.choose_victims(below, space);
+                job.victims = self.choose_victims(&reclaimable, space);
                 self.is_compacted = true;
             }
             if job.victims.is_empty() {
                 self.checkpoint_number += 1;
-                let number = self.checkpoint_number;
                 self.is_compacted = false;
                 self.since_checkpoint = 0;
-                job.checkpoint =
-                    Some(Checkpoint { number, groups: rows, scan_from, below, may_recycle, live });
+                let may_recycle = may_recycle(groups, snapshots, scan_from) && job.snapshots.is_empty();
+                let unused = reclaimable.iter().filter(|(_, usage)| may_recycle && usage.live == 0);
+                let carried = |group: &Group| {
+                    let unapplied = group.node.store().durable_after(group.applied.index);
+                    (group.id, unapplied.take_while(|entry| entry.at.segment < scan_from).collect())
+                };
+                job.checkpoint = Some(Checkpoint {
+                    number: self.checkpoint_number,
+                    groups: groups.iter().map(|group| (group.id, group.row())).collect(),
+                    scan_from,
+                    carried: groups.iter().map(carried).collect(),
+                    unused: unused.map(|(number, _)| *number).collect(),
+                });
             }
         }
         Some(job)
@@ -211,20 +223,21 @@ impl CheckpointPolicy {
     /// the current segment, asks the journal to close that segment, so that a later compaction can reclaim
     /// it.
     fn should_reclaim(&mut self, groups: &[Group], snapshots: &SnapshotSources, space: &DiskSpace) -> bool {
-        if !may_recycle(groups, snapshots) {
+        let scan_from = self.scan_from(groups);
+        if groups.iter().any(|group| has_declined_snapshot(group, self.newest_segment)) {
+            self.segments.close_early(self.newest_segment);
+        }
+        if !may_recycle(groups, snapshots, scan_from) {
             return false;
         }
         let budget = space.budget();
-        let mut usage = self.usage();
-        let current = usage.get(&self.newest_segment).copied();
-        let first_kept = |group: &Group| {
-            let to = self.truncation_index(groups, snapshots, group.id, group.applied.index);
-            group.node.store().segment_from(to + 1)
-        };
-        let below = groups.iter().filter_map(first_kept).fold(self.newest_segment, u64::min);
+        let current = self.usage().get(&self.newest_segment).copied();
+        let truncation_index =
+            |group: &Group| self.truncation_index(groups, snapshots, group.id, group.applied.index);
+        let mut usage = self.reclaimable(groups, scan_from, truncation_index);
         let moved = &mut self.reclaiming.moved;
         moved.retain(|number, live| usage.get(number).is_some_and(|usage| usage.live == *live));
-        usage.retain(|number, _| *number < below && !moved.contains_key(number));
+        usage.retain(|number, _| !moved.contains_key(number));
         if budget.is_worthwhile(&budget.plan(&usage)) {
             return true;
         }
@@ -247,11 +260,41 @@ impl CheckpointPolicy {
         self.segments.lengths().into_iter().map(usage).collect()
     }
 
-    /// Chooses the segments below `below` whose live bytes are moved before the next checkpoint.
-    fn choose_victims(&mut self, below: u64, space: &DiskSpace) -> BTreeSet<u64> {
+    /// Returns the segment at which recovery can start after a checkpoint, which carries the unapplied entries before it.
+    fn scan_from(&self, groups: &[Group]) -> u64 {
+        // A replica below this level can still be downgraded to a release that would ignore those entries.
+        let may_carry = self.catalog.level(0).is_ok_and(|level| level >= CARRIED_ENTRIES);
+        let carried_max = if may_carry { self.segments.segment_bytes() / CARRIED_FRACTION } else { 0 };
+        let first_scanned = |group: &Group| {
+            let entry = group.node.store().durable_after(group.applied.index).nth(carried_max as usize)?;
+            Some(entry.at.segment)
+        };
+        groups
+            .iter()
+            .filter_map(first_scanned)
+            .fold(self.newest_segment, u64::min)
+            .max(self.segments.scan_from())
+    }
+
+    /// Returns the segments before `scan_from` that hold no entry after a group's `truncation_index`.
+    fn reclaimable(
+        &self,
+        groups: &[Group],
+        scan_from: u64,
+        truncation_index: impl Fn(&Group) -> u64,
+    ) -> BTreeMap<u64, Usage> {
         let mut usage = self.usage();
-        usage.retain(|number, _| *number < below);
-        let victims = space.budget().plan(&usage).victims;
+        usage.retain(|number, _| *number < scan_from);
+        for entry in groups.iter().flat_map(|group| group.node.store().durable_after(truncation_index(group)))
+        {
+            usage.remove(&entry.at.segment);
+        }
+        usage
+    }
+
+    /// Chooses the segments whose live bytes are moved before the next checkpoint.
+    fn choose_victims(&mut self, usage: &BTreeMap<u64, Usage>, space: &DiskSpace) -> BTreeSet<u64> {
+        let victims = space.budget().plan(usage).victims;
         self.reclaiming.moved.extend(victims.iter().map(|number| (*number, usage[number].live)));
         victims
     }
@@ -324,12 +367,18 @@ impl CheckpointPolicy {
 
 /// Returns whether segments may be recycled. Recycling checks only the catalog's rows for references to a
 /// segment. A Raft snapshot that is being fetched or sent has its own rows, which also point into
-/// segments, so nothing is recycled during a transfer. The same holds for a stored snapshot that Raft has declined,
-/// because recovery prefers it to every checkpoint with a lower index.
-fn may_recycle(groups: &[Group], snapshots: &SnapshotSources) -> bool {
-    let needs_no_snapshot =
-        |group: &Group| group.fetch.is_none() && group.stored_snapshot <= group.applied.index;
+/// segments, so nothing is recycled during a transfer.
+fn may_recycle(groups: &[Group], snapshots: &SnapshotSources, scan_from: u64) -> bool {
+    let needs_no_snapshot = |group: &Group| group.fetch.is_none() && !has_declined_snapshot(group, scan_from);
     snapshots.is_empty() && groups.iter().all(needs_no_snapshot)
+}
+
+/// Returns whether a recovery that starts at `scan_from` would adopt a snapshot that Raft has declined. It prefers such a
+/// snapshot to every checkpoint with a lower index, so the snapshot's data must stay.
+fn has_declined_snapshot(group: &Group, scan_from: u64) -> bool {
+    group.fetch.is_none()
+        && group.stored_snapshot > group.applied.index
+        && group.stored_snapshot_segment >= scan_from
 }
 
 /// Returns the highest log index that all recently active followers have, or `u64::MAX` if this replica is

@@ -8,19 +8,20 @@ use crate::error::Error;
 use crate::journal::{Frame, Location, Segments};
 use crate::raft::attempts::Attempts;
 use crate::raft::checkpoint_policy::{CheckpointPolicy, RecoveredCheckpoint};
-use crate::raft::full_disk::DiskSpace;
+use crate::raft::full_disk::{DiskSpace, is_quorum_full};
 use crate::raft::group::{ELECTION_TICKS, Round};
-use crate::raft::links::Links;
+use crate::raft::links::{DiskState, Links};
 use crate::raft::log::{EntryId, FIRST};
-use crate::raft::membership;
+use crate::raft::membership::{self, LeaderState};
 use crate::raft::snapshot::{Fetch, ServePage, SnapshotSources, is_snapshot_due};
 use crate::raft::upgrade::{self, Upgrade};
 use crate::raft::{
-    CoreConfig, Envelope, Group, GroupStatus, Input, Output, RequestError, ShutdownRequest, Status,
+    CoreConfig, Envelope, Group, GroupStatus, Input, Output, Reply, RequestError, ShutdownRequest, Status,
     WriteToken,
 };
 use crate::state::apply::InjectedFault;
 use crate::state::catalog::Catalog;
+use crate::state::command::Proposal;
 use crate::state::schema::MemberRow;
 use raft::SnapshotStatus;
 use raft::eraftpb::{Message, MessageType};
@@ -118,21 +119,11 @@ impl Core {
     /// Processes one input. An error means that the replica must stop.
     pub fn take(&mut self, input: Input) -> Result<(), Error> {
         match input {
-            Input::Propose(group, proposal, reply) => {
-                let is_refused = self.space.is_full() && !self.space.fits_when_full(&proposal);
-                let Some(group) = self.touch(group) else { return Ok(()) };
-                // Only a leader rejects a write because its own disk is full. A follower redirects
-                // the client, because the leader may have space.
-                if is_refused && group.is_leader() {
-                    let _ = reply.send(Err(RequestError::Full));
-                } else {
-                    group.propose(proposal, reply);
-                }
-            }
+            Input::Propose(group, proposal, reply) => self.propose(group, proposal, reply),
             Input::Attempt(attempt, group, proposal, reply) => {
                 let leads = self.groups.get(group as usize).is_some_and(Group::is_leader);
                 if self.attempts.admit(attempt, self.terms()) || !leads {
-                    self.take(Input::Propose(group, proposal, reply))?;
+                    self.propose(group, proposal, reply);
                 } else {
                     let _ = reply.send(Err(RequestError::Stale(self.attempts.stamp(self.terms()))));
                 }
@@ -157,6 +148,7 @@ impl Core {
                 self.unwritten -= marks.len();
                 for (mark, places) in marks {
                     self.checkpoints.record_durable(&places);
+                    self.space.record_durable(&places);
                     self.handle_durable_write(mark, &places)?;
                 }
             }
@@ -191,6 +183,23 @@ impl Core {
         Ok(())
     }
 
+    fn propose(&mut self, id: u32, proposal: Proposal, reply: Reply) {
+        let Some(group) = self.groups.get_mut(id as usize) else { return };
+        // Only a leader rejects a write for lack of space. A follower redirects the client, because the leader may have
+        // space.
+        if group.is_leader() {
+            let is_full =
+                self.space.is_full() || is_quorum_full(&group.node.raft, |peer| self.links.disk(peer));
+            if (is_full || self.space.is_filling()) && !self.space.fits_when_full(&proposal) {
+                let _ = reply.send(Err(if is_full { RequestError::Full } else { RequestError::Retry }));
+                return;
+            }
+            self.space.record_accepted(proposal.bytes());
+        }
+        self.touched.insert(id);
+        group.propose(proposal, reply);
+    }
+
     fn touch(&mut self, group: u32) -> Option<&mut Group> {
         let found = self.groups.get_mut(group as usize)?;
         self.touched.insert(group);
@@ -209,14 +218,15 @@ impl Core {
     fn handle_message(&mut self, from: u64, envelope: Envelope) -> Result<(), Error> {
         match envelope {
             Envelope::Raft { group, message } => {
-                self.links.read_report(&message);
+                self.links.read_report(&message, self.now);
                 let kind = message.get_msg_type();
                 // A follower with a full disk falls behind rather than accept entries that it cannot write.
-                if self.space.is_full() && kind == MessageType::MsgAppend {
+                if kind == MessageType::MsgAppend {
                     let bytes: usize = message.entries.iter().map(|entry| entry.data.len()).sum();
-                    if !self.space.follows_when_full(group, bytes as u64) {
+                    if self.space.is_filling() && !self.space.follows_when_full(group, bytes as u64) {
                         return Ok(());
                     }
+                    self.space.record_accepted(bytes);
                 }
                 if kind == MessageType::MsgSnapshot {
                     return self.handle_snapshot_offer(group, *message);
@@ -235,6 +245,8 @@ impl Core {
                     }),
                 }
             }
+            // The compaction counts on the remaining space. The page will be requested again.
+            Envelope::Page(_) if self.space.is_filling() && self.checkpoints.is_compacting() => {}
             Envelope::Page(page) => {
                 let id = page.group;
                 let Some(group) = self.groups.get_mut(id as usize) else { return Ok(()) };
@@ -242,8 +254,7 @@ impl Core {
                 let serial = fetch.serial;
                 let Some(frames) = fetch.take(page, &self.catalog) else { return Ok(()) };
                 let bytes: usize = frames.iter().map(Frame::bytes).sum();
-                // A write that does not fit would block all later ones, including those that free space.
-                if self.space.is_full() && !self.space.follows_when_full(id, bytes as u64) {
+                if self.space.is_filling() && !self.space.takes_page_when_full(id, bytes as u64) {
                     group.defer_fetch();
                     group.discarded_fetches += 1;
                     return Ok(());
@@ -257,6 +268,7 @@ impl Core {
 
     fn write(&mut self, frames: Vec<Frame>, marks: Vec<(WriteToken, usize)>) {
         self.checkpoints.record_write(&frames);
+        self.space.record_write(&frames);
         self.unwritten += marks.len();
         self.outputs.push(Output::Write(frames, marks));
     }
@@ -284,7 +296,7 @@ impl Core {
         self.fetches += 1;
         group.fetch = Some(Fetch::new(message, self.fetches));
         // Do not wait for the disk to fill up, because an unapplied entry keeps all later segments from being recycled.
-        if self.lacks_space() || self.space.is_tight() {
+        if self.disk_state() != DiskState::Roomy || self.space.is_tight() {
             self.keep_one_fetch(id);
         }
         let pull = self.groups[id as usize].fetch.as_mut().and_then(|fetch| fetch.pull(id, now, true));
@@ -343,6 +355,7 @@ impl Core {
                 let message = fetch.message.clone();
                 let at = fetch.at();
                 group.stored_snapshot = group.stored_snapshot.max(at.index);
+                group.stored_snapshot_segment = places.last().map_or(0, |end| end.segment);
                 if planted == InjectedFault::SnapshotOverNewerLog && at.index <= group.applied.index {
                     let fetch = group.fetch.take();
                     let rows = fetch.map(|fetch| fetch.rows).unwrap_or_default();
@@ -360,15 +373,20 @@ impl Core {
         Ok(())
     }
 
-    /// Returns whether the disk is full, or has been too full for a snapshot that is still needed.
-    fn lacks_space(&self) -> bool {
-        self.space.is_full() || self.groups.iter().any(Group::has_deferred_snapshot)
+    fn disk_state(&self) -> DiskState {
+        if self.space.is_full() {
+            DiskState::Full
+        } else if self.groups.iter().any(Group::has_deferred_snapshot) {
+            DiskState::Tight
+        } else {
+            DiskState::Roomy
+        }
     }
 
     fn send(&mut self, group: u32, messages: Vec<Message>) {
-        let lacks_space = self.lacks_space();
+        let disk = self.disk_state();
         self.outputs.extend(messages.into_iter().map(|mut message| {
-            self.links.write_report(&mut message, lacks_space);
+            self.links.write_report(&mut message, disk);
             Output::Send(message.to, Envelope::Raft { group, message: Box::new(message) })
         }));
     }
@@ -384,7 +402,7 @@ impl Core {
             if group.is_leader() && group.node.store().take_snapshot_request() {
                 let lacks_space = |peer| match peer == self.config.id {
                     true => Some(self.space.is_full()),
-                    false => self.links.lacks_space(peer),
+                    false => self.links.disk(peer).map(|disk| disk != DiskState::Roomy),
                 };
                 if is_snapshot_due(&group.node.raft, lacks_space, now) {
                     self.snapshots.request(id);
@@ -416,6 +434,7 @@ impl Core {
             }
         }
         let is_moving = self.converge()?;
+        self.space.set_awaits_room(self.groups.iter().any(Group::has_deferred_snapshot));
         if self.unwritten == 0 {
             self.checkpoints.refresh_newest_segment();
         }
@@ -451,13 +470,12 @@ impl Core {
         let mut is_moving = false;
         for id in 0..self.groups.len() {
             let now = self.now;
-            let must_step_down = self.space.is_full() || leaves;
+            let leader = LeaderState { is_full: self.space.is_full(), leaves };
             let group = &mut self.groups[id];
             if group.is_leader() {
                 let level = self.catalog.level(id as u32)?;
                 let supports_level = |id: &u64| level == 0 || self.upgrade.peer_supports(*id, level);
-                is_moving |=
-                    membership::converge(group, &members, &self.links, supports_level, now, must_step_down);
+                is_moving |= membership::converge(group, &members, &self.links, supports_level, now, leader);
                 self.touched.insert(id as u32);
             } else if group.is_handed_over {
                 // The transfer is complete only once the new leader has announced itself.
@@ -500,6 +518,7 @@ impl Core {
             self.send(id, messages);
         }
         self.has_started = true;
+        self.space.end_round();
         if !round.tokens.is_empty() {
             self.write(round.frames, round.tokens);
         }

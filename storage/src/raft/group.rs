@@ -50,6 +50,8 @@ pub struct Group {
     pub fetch: Option<Fetch>,
     /// The index of the newest snapshot that has been stored since the start, even if Raft has declined it.
     pub stored_snapshot: u64,
+    /// The segment in which the last stored snapshot ends.
+    pub stored_snapshot_segment: u64,
     /// The index of the newest snapshot that this replica has put off for lack of disk space.
     pub deferred_snapshot: u64,
     /// How many fetches were discarded because the disk was full. Installing a snapshot resets this count.
@@ -143,6 +145,7 @@ impl Group {
             applied: EntryId { index: row.applied, term: row.term },
             fetch: None,
             stored_snapshot: 0,
+            stored_snapshot_segment: 0,
             deferred_snapshot: 0,
             discarded_fetches: 0,
             led_since: None,

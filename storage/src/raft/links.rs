@@ -8,10 +8,12 @@
 
 use raft::eraftpb::{Message, MessageType};
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The number of ticks for which a failure counts. The transport reports a broken link more often than that.
 const FAILURE_TICKS: u64 = 160;
+/// The number of ticks for which a report about a disk counts. Only a leader receives new ones.
+const DISK_REPORT_TICKS: u64 = 40;
 
 /// The state of the links between replicas, as far as this replica knows it.
 #[derive(Default)]
@@ -20,8 +22,17 @@ pub(crate) struct Links {
     failed_at: BTreeMap<u64, u64>,
     /// The number of broken links that each peer has reported. Releases before 0.8.0 report none.
     reported: BTreeMap<u64, u64>,
-    /// The peers that have reported a lack of disk space.
-    full: BTreeSet<u64>,
+    /// What each peer has recently reported about its disk, and the tick of that report.
+    disks: BTreeMap<u64, (DiskState, u64)>,
+}
+
+/// The state of a replica's disk. The numbers are sent to peers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DiskState {
+    Roomy = 0,
+    /// The disk has been too full for a snapshot that is still needed.
+    Tight = 1,
+    Full = 2,
 }
 
 impl Links {
@@ -34,30 +45,36 @@ impl Links {
         self.failed_at.remove(&peer);
     }
 
-    /// Forgets old failures, such as those of a peer that has been removed.
+    /// Forgets old failures, such as those of a peer that has been removed, and old reports.
     pub(crate) fn tick(&mut self, now: u64) {
         self.failed_at.retain(|_, at| now < *at + FAILURE_TICKS);
+        self.disks.retain(|_, (_, at)| now < *at + DISK_REPORT_TICKS);
     }
 
     /// Adds this replica's report to a heartbeat response, in fields that Raft uses only for appends.
-    pub(crate) fn write_report(&self, message: &mut Message, lacks_space: bool) {
+    pub(crate) fn write_report(&self, message: &mut Message, disk: DiskState) {
         if message.get_msg_type() == MessageType::MsgHeartbeatResponse {
             message.reject_hint = 1 + self.failed_at.len() as u64;
-            message.log_term = lacks_space.into();
+            message.log_term = disk as u64;
         }
     }
 
-    pub(crate) fn read_report(&mut self, message: &Message) {
+    pub(crate) fn read_report(&mut self, message: &Message, now: u64) {
         if message.get_msg_type() == MessageType::MsgHeartbeatResponse && message.reject_hint > 0 {
             self.reported.insert(message.from, message.reject_hint - 1);
-            self.full.remove(&message.from);
-            self.full.extend((message.log_term > 0).then_some(message.from));
+            let disk = match message.log_term {
+                0 => DiskState::Roomy,
+                1 => DiskState::Tight,
+                _ => DiskState::Full,
+            };
+            self.disks.insert(message.from, (disk, now));
         }
     }
 
-    /// Returns whether a peer has reported a lack of disk space, or `None` if it is unreachable.
-    pub(crate) fn lacks_space(&self, peer: u64) -> Option<bool> {
-        (!self.failed_at.contains_key(&peer)).then(|| self.full.contains(&peer))
+    /// Returns what a peer has reported about its disk, or `None` if it is unreachable.
+    pub(crate) fn disk(&self, peer: u64) -> Option<DiskState> {
+        (!self.failed_at.contains_key(&peer))
+            .then(|| self.disks.get(&peer).map_or(DiskState::Roomy, |(disk, _)| *disk))
     }
 
     /// Compares the number of replicas that `peer` reaches with the number that this replica reaches.

@@ -2,6 +2,7 @@
 
 use crate::error::Error;
 use crate::journal::{Frame, FrameKind, Location, Segments, StoredHardState};
+use crate::state::checkpoint::CarriedEntry;
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError, util};
@@ -199,16 +200,17 @@ impl RaftLog {
         self.slot(index)?.at
     }
 
-    /// Returns the segment of the first durable entry at or after `index`.
-    pub fn segment_from(&self, index: u64) -> Option<u64> {
-        let skip = index.saturating_sub(self.before.index + 1) as usize;
-        self.slots.iter().skip(skip).find_map(|slot| slot.at).map(|at| at.segment)
+    /// Returns the durable entries after `index`, without their data.
+    pub fn durable_after(&self, index: u64) -> impl Iterator<Item = CarriedEntry> {
+        (index.max(self.before.index) + 1..).map_while(|index| {
+            let Slot { term, kind, at, .. } = *self.slot(index)?;
+            Some(CarriedEntry { index, term, is_conf_change: kind == FrameKind::ConfChange, at: at? })
+        })
     }
 
     /// Returns the total size of the durable entries after `index`, in bytes.
     pub fn bytes_after(&self, index: u64) -> u64 {
-        let skip = index.saturating_sub(self.before.index) as usize;
-        self.slots.iter().skip(skip).filter_map(|slot| slot.at).map(|at| u64::from(at.bytes)).sum()
+        self.durable_after(index).map(|entry| u64::from(entry.at.bytes)).sum()
     }
 
     /// Returns the current term, vote and commit index.

@@ -6,7 +6,7 @@
 
 use crate::error::Error;
 use crate::raft::Group;
-use crate::raft::links::Links;
+use crate::raft::links::{DiskState, Links};
 use crate::state::catalog::Catalog;
 use crate::state::command::{Command, Proposal};
 use crate::state::schema::{DesiredState, MemberRow};
@@ -23,6 +23,13 @@ const CHECK_TICKS: u64 = 23;
 const MAX_LAG_ENTRIES: u64 = 64;
 /// The number of ticks that a replica must have led a group before leadership is moved for balance.
 const MIN_LEAD_TICKS: u64 = 60;
+
+/// A leader's own reasons to hand its groups over.
+#[derive(Clone, Copy)]
+pub(crate) struct LeaderState {
+    pub(crate) is_full: bool,
+    pub(crate) leaves: bool,
+}
 
 /// Returns whether the membership is checked at this tick.
 pub(crate) fn is_check_due(now: u64) -> bool {
@@ -67,11 +74,11 @@ pub(crate) fn converge(
     links: &Links,
     supports_level: impl Fn(&u64) -> bool,
     now: u64,
-    must_step_down: bool,
+    leader: LeaderState,
 ) -> bool {
     let me = group.node.raft.id;
     let conf = group.node.store().conf_state().clone();
-    let must_step_down = must_step_down && conf.voters.len() > 1;
+    let must_step_down = (leader.is_full || leader.leaves) && conf.voters.len() > 1;
     if group.node.raft.has_pending_conf() {
         return must_step_down;
     }
@@ -122,6 +129,10 @@ pub(crate) fn converge(
     eligible.sort_unstable();
     let is_settled = group.led_since.is_some_and(|since| now - since >= MIN_LEAD_TICKS);
     let mut others: Vec<u64> = eligible.iter().filter(|id| **id != me && is_caught_up(id)).copied().collect();
+    // A full replica would hand the group back, and each transfer delays the deletions that free space.
+    if !leader.leaves && eligible.contains(&me) {
+        others.retain(|id| links.disk(*id) != Some(DiskState::Full));
+    }
     let reaches_more = |id: &u64| links.compare_reach(*id).is_gt();
     let has_better_peer = others.iter().any(reaches_more);
     // Wait for a second check, because the replicas notice the loss or the return of a peer at different times.

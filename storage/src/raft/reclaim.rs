@@ -96,7 +96,9 @@ impl Budget {
     /// checkpoint that follows, and for concurrent writes.
     fn movable_bytes(&self) -> u64 {
         let available = self.writable_bytes.saturating_sub(2 * self.checkpoint_bytes);
-        (available / 3 * 2).min(MOVED_SEGMENTS * self.segment_bytes)
+        // Recorded data stops arriving at three quarters of a segment, and only small writes need the last eighth.
+        let uncontested = available.min(self.segment_bytes / 4 * 3).saturating_sub(self.segment_bytes / 8);
+        (available / 3 * 2).max(uncontested).min(MOVED_SEGMENTS * self.segment_bytes)
     }
 }
 
@@ -112,7 +114,7 @@ mod tests {
     fn plans_passes_that_fit_and_pay_off() {
         // Each case has the disk's state, the live bytes of each segment, and the segments that should be
         // compacted (`None` if compaction is not worthwhile).
-        let cases: [(Budget, &[u64], Option<&[u64]>); 9] = [
+        let cases: [(Budget, &[u64], Option<&[u64]>); 10] = [
             (ROOMY, &[64, 40], None),
             (ROOMY, &[0, 64], Some(&[])),
             (ROOMY, &[1, 64, 31], Some(&[0, 2])),
@@ -120,6 +122,7 @@ mod tests {
             (FULL, &[40], Some(&[0])),
             (FULL, &[40, 30, 1], Some(&[1, 2])),
             (Budget { checkpoint_bytes: 20, ..FULL }, &[1], Some(&[0])),
+            (Budget { writable_bytes: 46, ..FULL }, &[36], Some(&[0])),
             (Budget { writable_bytes: 2, ..FULL }, &[0, 1], Some(&[])),
             (Budget { writable_bytes: 1, ..FULL }, &[0], None),
         ];

@@ -13,7 +13,7 @@ use crate::raft::log_recovery::RecoveredLog;
 use crate::raft::{Core, CoreConfig, Group};
 use crate::state::apply::InjectedFault;
 use crate::state::catalog::{Catalog, Changes};
-use crate::state::checkpoint::{CheckpointEnd, checkpoint_frames, decode_rows};
+use crate::state::checkpoint::{CarriedEntry, CheckpointEnd, checkpoint_frames, decode_end, decode_rows};
 use crate::state::maintenance;
 use crate::state::rows::Rows;
 use crate::state::schema::{GroupRow, Key, VERSION, decode, encode};
@@ -74,7 +74,7 @@ pub fn open(
     };
     let mut found: Vec<ScannedGroup> = (0..groups).map(new).collect();
     let mut numbers = BTreeMap::new();
-    for scanned in scanned {
+    for scanned in carried_entries(&scanned, segments.scan_from()).into_iter().chain(scanned) {
         // Injected bug: drop a damaged entry as if it had never been synced.
         let is_entry = matches!(scanned.frame.kind, FrameKind::Entry | FrameKind::ConfChange);
         if config.injected_fault == InjectedFault::DamageTakenForTail && is_entry && !scanned.is_intact {
@@ -123,6 +123,32 @@ pub fn open(
     Ok((core, journal))
 }
 
+/// Returns the entries that each group's last checkpoint carries from before segment `scan_from`, as if the scan had
+/// found them. That checkpoint may have been interrupted, and then also lists entries that the scan has found.
+fn carried_entries(scanned: &[Scanned], scan_from: u64) -> Vec<Scanned> {
+    let mut carried = BTreeMap::new();
+    for Scanned { frame, .. } in scanned.iter().filter(|found| found.frame.kind == FrameKind::Checkpoint) {
+        // `take` reports a damaged frame. The number 0 marks a snapshot from the leader.
+        if let Ok((CheckpointEnd { number: 1.., .. }, entries)) = decode_end(&frame.data) {
+            carried.insert(frame.group, entries);
+        }
+    }
+    let mut found = vec![];
+    for (group, entries) in carried {
+        for CarriedEntry { index, term, is_conf_change, at } in entries {
+            let kind = if is_conf_change { FrameKind::ConfChange } else { FrameKind::Entry };
+            let frame = Frame { kind, group, term, index, data: Bytes::new() };
+            found.extend((at.segment < scan_from).then_some(Scanned {
+                frame,
+                at,
+                is_intact: true,
+                is_read: false,
+            }));
+        }
+    }
+    found
+}
+
 fn take(
     found: &mut [ScannedGroup],
     numbers: &mut BTreeMap<u64, u32>,
@@ -162,8 +188,7 @@ fn take(
             if !is_intact {
                 return Err(damaged("a checkpoint"));
             }
-            let end: CheckpointEnd =
-                postcard::from_bytes(&frame.data).map_err(|_| damaged("the end of a checkpoint"))?;
+            let (end, _) = decode_end(&frame.data).map_err(|_| damaged("the end of a checkpoint"))?;
             if end.group.applied > INDEX_MAX {
                 return Err(damaged("the end of a checkpoint"));
             }

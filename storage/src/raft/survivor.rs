@@ -14,7 +14,7 @@ use crate::state::maintenance::{self, Checkpoint, Job};
 use crate::state::schema::{DesiredState, GroupRow, Key, MemberRow};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, EntryType};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The amount by which the coordinator's epoch rises. This fences a coordinator that is still running, even if it took
 /// over after the survivor's last entry, because its memory may be ahead of the store.
@@ -73,9 +73,8 @@ pub fn make_sole_member(
         number: catalog.get::<u64>(&Key::checkpoint())?.unwrap_or(0) + 1,
         groups,
         scan_from: segments.current(),
-        below: 0,
-        may_recycle: false,
-        live: catalog.live(),
+        carried: BTreeMap::new(),
+        unused: vec![],
     };
     let job = Job {
         changes: catalog.freeze().expect("no maintenance job has started"),

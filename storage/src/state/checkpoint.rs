@@ -1,11 +1,12 @@
 //! The format of a checkpoint, which stores a group's catalog rows in the journal.
 //!
-//! A checkpoint is a sequence of `Rows` frames, followed by one `Checkpoint` frame that completes it.
+//! A checkpoint is a sequence of `Rows` frames, followed by one `Checkpoint` frame that completes it. That frame
+//! holds a [`CheckpointEnd`] and then the group's [carried entries](CarriedEntry), if there are any.
 
 use crate::error::Error;
-use crate::journal::{Frame, FrameKind};
+use crate::journal::{Frame, FrameKind, Location};
 use crate::state::rows::Row;
-use crate::state::schema::GroupRow;
+use crate::state::schema::{GroupRow, encode};
 use serde::{Deserialize, Serialize};
 
 /// The approximate size of one frame of checkpoint rows, in bytes.
@@ -20,6 +21,28 @@ pub struct CheckpointEnd {
     pub frames: u32,
     /// The group's applied index and membership at the checkpoint.
     pub group: GroupRow,
+}
+
+/// An unapplied entry in a segment that recovery does not scan.
+///
+/// An entry can stay unapplied for as long as a disk is full. If the scan had to start at the entry, no later segment
+/// could be recycled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CarriedEntry {
+    /// The entry's position in the log.
+    pub index: u64,
+    /// The term of the leader that created the entry.
+    pub term: u64,
+    /// Whether the entry changes the group's membership.
+    pub is_conf_change: bool,
+    /// The location of the entry's data.
+    pub at: Location,
+}
+
+/// Decodes the data of a `Checkpoint` frame.
+pub fn decode_end(bytes: &[u8]) -> postcard::Result<(CheckpointEnd, Vec<CarriedEntry>)> {
+    let (end, rest) = postcard::take_from_bytes(bytes)?;
+    Ok((end, if rest.is_empty() { vec![] } else { postcard::from_bytes(rest)? }))
 }
 
 /// Encodes rows for a `Rows` frame. Each row is its key length (u32), value length (u32), key and value.
@@ -61,7 +84,7 @@ pub fn checkpoint_frames(
 ) -> Vec<Frame> {
     let mut dump = CheckpointEncoder::new(group, row);
     let mut frames: Vec<Frame> = rows.filter_map(|row| dump.add(row)).collect();
-    frames.extend(dump.end(number));
+    frames.extend(dump.end(number, &[]));
     frames
 }
 
@@ -87,10 +110,10 @@ impl CheckpointEncoder<'_> {
     }
 
     /// Returns the frame with the remaining rows, if any, and the frame that completes the checkpoint.
-    pub(crate) fn end(mut self, number: u64) -> impl Iterator<Item = Frame> {
+    pub(crate) fn end(mut self, number: u64, carried: &[CarriedEntry]) -> impl Iterator<Item = Frame> {
         let last = (!self.part.is_empty()).then(|| self.close());
         let end = CheckpointEnd { number, frames: self.frames, group: self.row.clone() };
-        let end = postcard::to_stdvec(&end).expect("serializing to memory cannot fail");
+        let end = if carried.is_empty() { encode(&end) } else { encode(&(end, carried)) };
         last.into_iter().chain([self.frame(FrameKind::Checkpoint, end)])
     }
 

@@ -27,6 +27,8 @@ pub const ARCHIVE: u32 = 2;
 pub const RESUME: u32 = 3;
 /// The feature level that adds cold rows, the index of recordings, and detached recordings.
 pub const COLD_ROWS: u32 = 4;
+/// The feature level that allows a checkpoint to carry unapplied entries.
+pub const CARRIED_ENTRIES: u32 = 4;
 
 /// Returns the highest feature level of any group on this replica.
 pub(crate) fn highest_level(catalog: &Catalog, groups: u32) -> Result<u32, Error> {

@@ -7,7 +7,7 @@
 use crate::error::Error;
 use crate::journal::{Frame, FrameKind, Journal, Location, Segments, bulk_frame};
 use crate::state::catalog::{Catalog, Changes};
-use crate::state::checkpoint::CheckpointEncoder;
+use crate::state::checkpoint::{CarriedEntry, CheckpointEncoder};
 use crate::state::rows::{Row, Rows};
 use crate::state::schema::{GroupRow, Key, VERSION, encode, locations};
 use bytes::Bytes;
@@ -45,12 +45,10 @@ pub struct Checkpoint {
     pub groups: Vec<(u32, GroupRow)>,
     /// The segment at which recovery can start once this checkpoint is durable.
     pub scan_from: u64,
-    /// Segments with lower numbers than this hold no entries that a Raft log still needs.
-    pub below: u64,
-    /// Whether segments may be recycled. This is false while a Raft snapshot points into the journal.
-    pub may_recycle: bool,
-    /// The live bytes of each segment at the moment when the checkpoint's rows were captured.
-    pub live: BTreeMap<u64, u64>,
+    /// The unapplied entries before that segment, by group.
+    pub carried: BTreeMap<u32, Vec<CarriedEntry>>,
+    /// The segments to recycle once the checkpoint is durable.
+    pub unused: Vec<u64>,
 }
 
 /// One unit of maintenance work.
@@ -178,7 +176,7 @@ fn write_checkpoint(
             frames.extend(dump.add((key, value)));
             if frames.len() < CHECKPOINT_BATCH_FRAMES { Ok(()) } else { write(std::mem::take(&mut frames)) }
         })?;
-        frames.extend(dump.end(checkpoint.number));
+        frames.extend(dump.end(checkpoint.number, checkpoint.carried.get(group).map_or(&[], Vec::as_slice)));
         write(frames)?;
     }
     // Store the checkpoint number, so that recovery can detect an outdated copy of the catalog.
@@ -192,13 +190,7 @@ fn write_checkpoint(
         data: Bytes::new(),
     };
     sink.write(vec![frame])?;
-    if checkpoint.may_recycle {
-        let below = checkpoint.below.min(checkpoint.scan_from);
-        let is_dead = |number: &u64| checkpoint.live.get(number).copied().unwrap_or(0) == 0;
-        let dead: Vec<u64> =
-            segments.numbers().into_iter().filter(|number| *number < below && is_dead(number)).collect();
-        segments.recycle(&dead)?;
-    }
+    segments.recycle(&checkpoint.unused)?;
     result.checkpoint = Some(checkpoint.groups.clone());
     Ok(())
 }

@@ -236,7 +236,7 @@ fn an_embedded_replica_frees_disk_space_before_it_stops() {
 }
 
 #[test]
-fn a_snapshot_that_raft_declined_keeps_its_data_until_the_log_passes_it() {
+fn a_snapshot_that_raft_declined_is_freed_and_not_adopted_after_a_restart() {
     const INDEX: u64 = 200;
     for catches_up in [false, true] {
         let dir = tempfile::tempdir().unwrap();
@@ -255,7 +255,7 @@ fn a_snapshot_that_raft_declined_keeps_its_data_until_the_log_passes_it() {
         replica.receive(page(0));
         (1..36).for_each(|number| drop(replica.put(number).unwrap()));
         (0..36).for_each(|number| replica.delete(number));
-        // The snapshot ends in a segment that stays in use, so recovery finds it.
+        // The snapshot ends in a segment that stays in use, so recovery would find it.
         replica.writer.journal.segments().close_early(replica.writer.journal.segments().current());
         replica.tick(1);
         (36..41).for_each(|number| drop(replica.put(number).unwrap()));
@@ -268,10 +268,9 @@ fn a_snapshot_that_raft_declined_keeps_its_data_until_the_log_passes_it() {
         replica.wait_a_minute();
         drop(replica);
         let replica = Replica::open(&dir);
-        match catches_up {
-            true => assert!(replica.disk.used_bytes() <= 3 * SEGMENT, "{:?}", replica.disk.list()),
-            false => replica.assert_has(0),
-        }
+        assert!(replica.disk.used_bytes() <= 3 * SEGMENT, "{:?}", replica.disk.list());
+        assert_eq!(replica.core.catalog().raw(&Key::block(1, Hash([0; 32])).0).unwrap(), None);
+        (36..41).for_each(|number| replica.assert_has(number));
     }
 }
 
