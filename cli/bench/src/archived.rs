@@ -60,16 +60,13 @@ pub async fn run(rows: &mut Rows, dir: &Path, options: &BenchStore) -> Result<()
     }
 
     let sweep = heddle(&home, "archive sweep").await?;
-    let backup = command(&home, &["backup", &dir.join("backup").to_string_lossy()]).await?;
     let (id, address) = cluster.add_replica(1)?;
     let addition = heddle(&home, &format!("replica add {id}={address}")).await?;
     let replacement = addition + heddle(&home, "replica remove 3").await?;
-    eprintln!(
-        "  sweep {:.0} s, backup {:.0} s, replacement {:.0} s",
-        sweep / 1e3,
-        backup / 1e3,
-        replacement / 1e3
-    );
+    eprintln!("  sweep {:.0} s, replacement {:.0} s", sweep / 1e3, replacement / 1e3);
+    // A first backup takes longer than everything else, so it comes last.
+    let backup = command(&home, &["backup", &dir.join("backup").to_string_lossy()]).await?;
+    eprintln!("  backup {:.0} s", backup / 1e3);
     for (name, limit) in LIMITS.into_iter().chain([("replica-4", LIMITS[0].1)]) {
         let peak = peak_resident(cluster.pid(name)) / 1e6;
         rows.row(
