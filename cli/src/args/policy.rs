@@ -136,7 +136,7 @@ pub struct PolicySettings {
     /// Archive the oldest recordings whenever a replica's disk is fuller than this, such as 70%. This deletes nothing.
     ///
     /// The cluster checks the disks every second, whatever --every is. The limit may be at most 90%.
-    #[arg(long, value_name = "N%")]
+    #[arg(long, value_name = "N%", value_parser = disk_percent)]
     pub max_disk: Option<Percent>,
     /// Move recordings older than this to the trash, such as 180d or 2y.
     ///
@@ -208,4 +208,9 @@ impl FromStr for Percent {
         let percent = number.filter(|number| (1..=100).contains(number)).map(Percent);
         percent.ok_or(ValueError::Expected("a whole percentage from 1% to 100%, such as 25%"))
     }
+}
+
+/// Parses `--max-disk`. The policy's validation explains why the highest percentages are refused.
+fn disk_percent(text: &str) -> Result<Percent, ValueError> {
+    text.parse().map_err(|_| ValueError::Expected("a whole percentage from 1% to 90%, such as 70%"))
 }

@@ -69,6 +69,7 @@ async fn oldest_recordings_leave_a_disk_that_passes_the_threshold() {
     site.prints("policy set disks --max-disk 10%", 2, "has no archive");
     site.heddle("archive set file:DIR/archive").expect(0);
     site.prints("policy set disks --max-disk 95%", 2, "from 1% to 90%");
+    site.prints("policy set disks --max-disk 70", 2, "from 1% to 90%");
     for number in 1..=8 {
         site.heddle(&record_command(site.dir.path(), number, 24)).expect(0);
     }
