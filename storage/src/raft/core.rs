@@ -218,7 +218,7 @@ impl Core {
     fn handle_message(&mut self, from: u64, envelope: Envelope) -> Result<(), Error> {
         match envelope {
             Envelope::Raft { group, message } => {
-                self.links.read_report(&message, self.now);
+                self.links.read_report(&message);
                 let kind = message.get_msg_type();
                 // A follower with a full disk falls behind rather than accept entries that it cannot write.
                 if kind == MessageType::MsgAppend {
@@ -394,6 +394,9 @@ impl Core {
     fn tick(&mut self) -> Result<(), Error> {
         self.now += 1;
         self.links.tick(self.now);
+        if !self.groups.iter().any(Group::is_leader) {
+            self.links.forget_disks();
+        }
         let now = self.now;
         for id in 0..self.groups.len() as u32 {
             self.with_group(id, |group, random_timeout| group.tick(now, random_timeout));

@@ -12,8 +12,6 @@ use std::collections::BTreeMap;
 
 /// The number of ticks for which a failure counts. The transport reports a broken link more often than that.
 const FAILURE_TICKS: u64 = 160;
-/// The number of ticks for which a report about a disk counts. Only a leader receives new ones.
-const DISK_REPORT_TICKS: u64 = 40;
 
 /// The state of the links between replicas, as far as this replica knows it.
 #[derive(Default)]
@@ -22,8 +20,8 @@ pub(crate) struct Links {
     failed_at: BTreeMap<u64, u64>,
     /// The number of broken links that each peer has reported. Releases before 0.8.0 report none.
     reported: BTreeMap<u64, u64>,
-    /// What each peer has recently reported about its disk, and the tick of that report.
-    disks: BTreeMap<u64, (DiskState, u64)>,
+    /// What each peer has last reported about its disk.
+    disks: BTreeMap<u64, DiskState>,
 }
 
 /// The state of a replica's disk. The numbers are sent to peers.
@@ -45,10 +43,15 @@ impl Links {
         self.failed_at.remove(&peer);
     }
 
-    /// Forgets old failures, such as those of a peer that has been removed, and old reports.
+    /// Forgets old failures, such as those of a peer that has been removed.
     pub(crate) fn tick(&mut self, now: u64) {
         self.failed_at.retain(|_, at| now < *at + FAILURE_TICKS);
-        self.disks.retain(|_, (_, at)| now < *at + DISK_REPORT_TICKS);
+    }
+
+    /// Forgets the reports about disks. They would grow stale while this replica leads no group, because only a leader
+    /// receives new ones.
+    pub(crate) fn forget_disks(&mut self) {
+        self.disks.clear();
     }
 
     /// Adds this replica's report to a heartbeat response, in fields that Raft uses only for appends.
@@ -59,22 +62,25 @@ impl Links {
         }
     }
 
-    pub(crate) fn read_report(&mut self, message: &Message, now: u64) {
-        if message.get_msg_type() == MessageType::MsgHeartbeatResponse && message.reject_hint > 0 {
-            self.reported.insert(message.from, message.reject_hint - 1);
-            let disk = match message.log_term {
-                0 => DiskState::Roomy,
-                1 => DiskState::Tight,
-                _ => DiskState::Full,
-            };
-            self.disks.insert(message.from, (disk, now));
+    pub(crate) fn read_report(&mut self, message: &Message) {
+        if message.get_msg_type() != MessageType::MsgHeartbeatResponse {
+            return;
         }
+        if message.reject_hint > 0 {
+            self.reported.insert(message.from, message.reject_hint - 1);
+        }
+        let disk = match message.log_term {
+            0 => DiskState::Roomy,
+            1 => DiskState::Tight,
+            _ => DiskState::Full,
+        };
+        self.disks.insert(message.from, disk);
     }
 
     /// Returns what a peer has reported about its disk, or `None` if it is unreachable.
     pub(crate) fn disk(&self, peer: u64) -> Option<DiskState> {
         (!self.failed_at.contains_key(&peer))
-            .then(|| self.disks.get(&peer).map_or(DiskState::Roomy, |(disk, _)| *disk))
+            .then(|| self.disks.get(&peer).copied().unwrap_or(DiskState::Roomy))
     }
 
     /// Compares the number of replicas that `peer` reaches with the number that this replica reaches.
