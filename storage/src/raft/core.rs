@@ -296,7 +296,7 @@ impl Core {
         self.fetches += 1;
         group.fetch = Some(Fetch::new(message, self.fetches));
         // Do not wait for the disk to fill up, because an unapplied entry keeps all later segments from being recycled.
-        if self.disk_state() != DiskState::Roomy || self.space.is_tight() {
+        if self.space.is_full() || self.space.is_tight() {
             self.keep_one_fetch(id);
         }
         let pull = self.groups[id as usize].fetch.as_mut().and_then(|fetch| fetch.pull(id, now, true));
@@ -376,7 +376,7 @@ impl Core {
     fn disk_state(&self) -> DiskState {
         if self.space.is_full() {
             DiskState::Full
-        } else if self.groups.iter().any(Group::has_deferred_snapshot) {
+        } else if self.groups.iter().any(Group::has_deferred_snapshot) && self.space.is_tight() {
             DiskState::Tight
         } else {
             DiskState::Roomy
@@ -437,7 +437,7 @@ impl Core {
             }
         }
         let is_moving = self.converge()?;
-        self.space.set_awaits_room(self.groups.iter().any(Group::has_deferred_snapshot));
+        self.space.set_awaits_room(self.disk_state() == DiskState::Tight);
         if self.unwritten == 0 {
             self.checkpoints.refresh_newest_segment();
         }

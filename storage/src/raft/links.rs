@@ -28,7 +28,7 @@ pub(crate) struct Links {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DiskState {
     Roomy = 0,
-    /// The disk has been too full for a snapshot that is still needed.
+    /// The replica has put off a snapshot, and still lacks room for a second copy of its journal.
     Tight = 1,
     Full = 2,
 }

@@ -12,7 +12,7 @@ const PAGE: usize = 4096;
 
 #[derive(Debug)]
 pub struct SparseDisk {
-    capacity: u64,
+    pub capacity: Mutex<u64>,
     files: Mutex<BTreeMap<String, Arc<SparseFile>>>,
 }
 
@@ -25,7 +25,7 @@ struct SparseFile {
 
 impl SparseDisk {
     pub fn new(capacity: u64) -> SparseDisk {
-        SparseDisk { capacity, files: Mutex::default() }
+        SparseDisk { capacity: Mutex::new(capacity), files: Mutex::default() }
     }
 }
 
@@ -60,7 +60,7 @@ impl Disk for SparseDisk {
     }
 
     fn free_bytes(&self) -> Result<u64, Error> {
-        Ok(self.capacity - self.files.lock().values().map(|file| file.length).sum::<u64>())
+        Ok(*self.capacity.lock() - self.files.lock().values().map(|file| file.length).sum::<u64>())
     }
 }
 

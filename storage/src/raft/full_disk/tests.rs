@@ -6,7 +6,7 @@ use super::sparse_disk::SparseDisk;
 use crate::error::Error;
 use crate::journal::{Journal, JournalConfig, bulk_frame};
 use crate::raft::writer::{Waiter, Writer};
-use crate::raft::{Answer, Core, CoreConfig, Envelope, Input, Output, RequestError, Status, recover};
+use crate::raft::{Answer, Core, CoreConfig, Envelope, Group, Input, Output, RequestError, Status, recover};
 use crate::state::command::{self, Command, Proposal};
 use crate::state::levels::LEVEL;
 use crate::state::maintenance::{self, Job};
@@ -381,4 +381,21 @@ fn replica_accepts_no_more_of_a_burst_than_it_can_write() {
     }
     cluster.wait(10);
     assert!(cluster.running.values().all(|replica| replica.writer.is_idle()));
+}
+
+#[test]
+fn replica_that_has_put_off_a_snapshot_catches_up_at_once_on_a_larger_disk() {
+    let mut cluster = Cluster::new(1, [4000, 300, 4000]);
+    let mut recordings = [1, 2, 3, 4].map(|group| Recording { number: group as u8, group, blocks: 0 });
+    for recording in &mut recordings {
+        while recording.blocks < 160 {
+            cluster.extend(recording, 4);
+        }
+    }
+    // Leaders make offers to a full follower at the start of each minute.
+    cluster.wait(80 - cluster.now / SECOND_TICKS);
+    assert!(cluster.running[&2].core.groups().iter().any(Group::has_deferred_snapshot));
+    *cluster.disks[1].capacity.lock() = 4000 << 20;
+    cluster.wait(20);
+    assert!(recordings.iter().all(|recording| cluster.copies(recording) == 3));
 }
