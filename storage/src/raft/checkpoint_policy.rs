@@ -185,7 +185,7 @@ impl CheckpointPolicy {
                 }
             }
             let scan_from = self.scan_from(groups);
-            let reclaimable = self.reclaimable(groups, scan_from, |_| 0);
+            let reclaimable = reclaimable(self.usage(), groups, scan_from, |_| 0);
             job.releases_pool = self.reclaiming.is_quiet;
             if !self.is_compacted && (reclaims || !is_last) {
                 job.victims = self.choose_victims(&reclaimable, space);
@@ -231,10 +231,11 @@ impl CheckpointPolicy {
             return false;
         }
         let budget = space.budget();
-        let current = self.usage().get(&self.newest_segment).copied();
+        let usage = self.usage();
+        let current = usage.get(&self.newest_segment).copied();
         let truncation_index =
             |group: &Group| self.truncation_index(groups, snapshots, group.id, group.applied.index);
-        let mut usage = self.reclaimable(groups, scan_from, truncation_index);
+        let mut usage = reclaimable(usage, groups, scan_from, truncation_index);
         let moved = &mut self.reclaiming.moved;
         moved.retain(|number, live| usage.get(number).is_some_and(|usage| usage.live == *live));
         usage.retain(|number, _| !moved.contains_key(number));
@@ -274,22 +275,6 @@ impl CheckpointPolicy {
             .filter_map(first_scanned)
             .fold(self.newest_segment, u64::min)
             .max(self.segments.scan_from())
-    }
-
-    /// Returns the segments before `scan_from` that hold no entry after a group's `truncation_index`.
-    fn reclaimable(
-        &self,
-        groups: &[Group],
-        scan_from: u64,
-        truncation_index: impl Fn(&Group) -> u64,
-    ) -> BTreeMap<u64, Usage> {
-        let mut usage = self.usage();
-        usage.retain(|number, _| *number < scan_from);
-        for entry in groups.iter().flat_map(|group| group.node.store().durable_after(truncation_index(group)))
-        {
-            usage.remove(&entry.at.segment);
-        }
-        usage
     }
 
     /// Chooses the segments whose live bytes are moved before the next checkpoint.
@@ -389,6 +374,20 @@ fn slowest_follower(group: &Group) -> u64 {
     }
     let active = group.node.raft.prs().iter().filter(|(_, progress)| progress.recent_active);
     active.map(|(_, progress)| progress.matched).min().unwrap_or(u64::MAX)
+}
+
+/// Keeps the segments before `scan_from` that hold no entry after a group's `truncation_index`.
+fn reclaimable(
+    mut usage: BTreeMap<u64, Usage>,
+    groups: &[Group],
+    scan_from: u64,
+    truncation_index: impl Fn(&Group) -> u64,
+) -> BTreeMap<u64, Usage> {
+    usage.retain(|number, _| *number < scan_from);
+    for entry in groups.iter().flat_map(|group| group.node.store().durable_after(truncation_index(group))) {
+        usage.remove(&entry.at.segment);
+    }
+    usage
 }
 
 #[cfg(test)]
