@@ -257,6 +257,7 @@ impl Core {
                 if self.space.is_filling() && !self.space.takes_page_when_full(id, bytes as u64) {
                     group.defer_fetch();
                     group.discarded_fetches += 1;
+                    self.space.record_overflow();
                     return Ok(());
                 }
                 let count = frames.len();
@@ -295,7 +296,7 @@ impl Core {
         let from = message.from;
         self.fetches += 1;
         group.fetch = Some(Fetch::new(message, self.fetches));
-        // Do not wait for the disk to fill up, because an unapplied entry keeps all later segments from being recycled.
+        // Act before the disk is full, because several half-fetched snapshots could fill it and free nothing.
         if self.space.is_full() || self.space.is_tight() {
             self.keep_one_fetch(id);
         }
@@ -373,18 +374,8 @@ impl Core {
         Ok(())
     }
 
-    fn disk_state(&self) -> DiskState {
-        if self.space.is_full() {
-            DiskState::Full
-        } else if self.groups.iter().any(Group::has_deferred_snapshot) && self.space.is_tight() {
-            DiskState::Tight
-        } else {
-            DiskState::Roomy
-        }
-    }
-
     fn send(&mut self, group: u32, messages: Vec<Message>) {
-        let disk = self.disk_state();
+        let disk = self.space.state();
         self.outputs.extend(messages.into_iter().map(|mut message| {
             self.links.write_report(&mut message, disk);
             Output::Send(message.to, Envelope::Raft { group, message: Box::new(message) })
@@ -437,7 +428,7 @@ impl Core {
             }
         }
         let is_moving = self.converge()?;
-        self.space.set_awaits_room(self.disk_state() == DiskState::Tight);
+        self.space.set_has_deferred_snapshot(self.groups.iter().any(Group::has_deferred_snapshot));
         if self.unwritten == 0 {
             self.checkpoints.refresh_newest_segment();
         }

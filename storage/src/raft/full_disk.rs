@@ -19,8 +19,10 @@ const LEFT_BY_SMALL_ROWS: u64 = 1;
 const LEFT_BY_SNAPSHOTS: u64 = 3;
 const LEFT_BY_LARGE_ROWS: u64 = 4;
 const LEFT_BY_RECORDED_DATA: u64 = 6;
-/// A disk that does not count as full has room for this many eighths of a segment, besides its reserve and unused files.
+/// The space that any disk has until it counts as full, in eighths of a segment. It excludes the reserve and unused files.
 const ROOM_UNLESS_FULL: u64 = 2;
+/// The estimate of a disk's capacity varies by this many segments as the journal grows and shrinks.
+const CAPACITY_ERROR_SEGMENTS: u64 = 2;
 
 /// Returns whether a leader could commit an entry only with a follower whose disk is full. `disk` returns `None` for a
 /// replica that is unreachable.
@@ -43,8 +45,10 @@ pub(crate) fn is_quorum_full(leader: &Raft<impl Storage>, disk: impl Fn(u64) -> 
 pub(crate) struct DiskSpace {
     segments: Segments,
     is_full: bool,
-    /// Whether a snapshot has been put off for lack of space.
-    awaits_room: bool,
+    /// Whether the replica still needs a snapshot that it has deferred for lack of space.
+    has_deferred_snapshot: bool,
+    /// The journal's capacity when a snapshot filled the disk, as long as any snapshot is deferred.
+    insufficient_capacity: Option<u64>,
     /// The size of the newest checkpoint, in bytes.
     checkpoint_size: u64,
     /// The bytes of the proposals and entries that were accepted in this round.
@@ -59,7 +63,8 @@ impl DiskSpace {
         DiskSpace {
             segments,
             is_full: false,
-            awaits_room: false,
+            has_deferred_snapshot: false,
+            insufficient_capacity: None,
             checkpoint_size,
             accepted_bytes: 0,
             writing_bytes: 0,
@@ -97,17 +102,35 @@ impl DiskSpace {
         self.writing_bytes -= places.iter().map(|at| u64::from(at.bytes)).sum::<u64>();
     }
 
-    /// Returns whether the disk has no room for a second copy of the journal.
+    /// Returns whether the disk has no room for a second copy of the journal, or has not grown since a snapshot filled it.
     pub(crate) fn is_tight(&self) -> bool {
+        let error = CAPACITY_ERROR_SEGMENTS * self.segments.segment_bytes();
         self.segments.writable_bytes() < self.segments.total_bytes()
+            || self.insufficient_capacity.is_some_and(|capacity| self.capacity() <= capacity + error)
+    }
+
+    pub(crate) fn state(&self) -> DiskState {
+        if self.is_full {
+            DiskState::Full
+        } else if self.has_deferred_snapshot && self.is_tight() {
+            DiskState::Tight
+        } else {
+            DiskState::Roomy
+        }
     }
 
     pub(crate) fn set_full(&mut self, is_full: bool) {
         self.is_full = is_full;
     }
 
-    pub(crate) fn set_awaits_room(&mut self, awaits_room: bool) {
-        self.awaits_room = awaits_room;
+    /// Notes that a snapshot has filled the disk.
+    pub(crate) fn record_overflow(&mut self) {
+        self.insufficient_capacity = Some(self.capacity());
+    }
+
+    pub(crate) fn set_has_deferred_snapshot(&mut self, has_one: bool) {
+        self.has_deferred_snapshot = has_one;
+        self.insufficient_capacity.take_if(|_| !has_one);
     }
 
     pub(crate) fn checkpoint_size(&self) -> u64 {
@@ -122,7 +145,7 @@ impl DiskSpace {
     /// Returns the space that compaction can work with.
     pub(crate) fn budget(&self) -> Budget {
         Budget {
-            is_full: self.is_full || self.awaits_room,
+            is_full: self.state() != DiskState::Roomy,
             segment_bytes: self.segments.segment_bytes(),
             checkpoint_bytes: self.checkpoint_size,
             writable_bytes: self.segments.writable_bytes(),
@@ -166,6 +189,11 @@ impl DiskSpace {
             > self.pending_bytes() + bytes + self.eighths(eighths) + 2 * self.checkpoint_size
     }
 
+    /// Returns the approximate size to which the journal can grow.
+    fn capacity(&self) -> u64 {
+        self.segments.total_bytes().saturating_add(self.segments.writable_bytes())
+    }
+
     fn pending_bytes(&self) -> u64 {
         self.accepted_bytes + self.writing_bytes
     }
@@ -176,6 +204,6 @@ impl DiskSpace {
 }
 
 #[cfg(test)]
-mod sparse_disk;
+pub(super) mod sparse_disk;
 #[cfg(test)]
 mod tests;

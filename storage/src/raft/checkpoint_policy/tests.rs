@@ -1,8 +1,9 @@
 //! Tests space reclamation with one replica, a small disk and a simulated clock.
 
 use crate::error::Error;
-use crate::journal::disk::{Directory, Disk, DiskFile};
+use crate::journal::disk::Disk;
 use crate::journal::{Frame, Journal, JournalConfig, Location};
+use crate::raft::full_disk::sparse_disk::SparseDisk;
 use crate::raft::writer::{Waiter, Writer};
 use crate::raft::{
     Answer, Core, CoreConfig, Envelope, Input, Output, Page, PageRow, RequestError, ShutdownRequest, recover,
@@ -13,7 +14,6 @@ use crate::state::rows::MemRows;
 use crate::state::schema::{BlockRow, Key};
 use heddle_proto::{Hash, RecordingId};
 use raft::eraftpb::{ConfState, Message, MessageType};
-use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
@@ -21,40 +21,6 @@ const SEGMENT: u64 = 256 << 10;
 const CAPACITY: u64 = 16 * SEGMENT;
 const BLOCK_BYTES: usize = 30 << 10;
 const MINUTE_TICKS: u32 = 1200;
-
-/// A directory that holds at most `CAPACITY` bytes.
-#[derive(Debug)]
-struct SmallDisk(Directory);
-
-impl SmallDisk {
-    fn used_bytes(&self) -> u64 {
-        self.list().unwrap().iter().map(|name| self.path(name).metadata().unwrap().len()).sum()
-    }
-}
-
-impl Disk for SmallDisk {
-    fn path(&self, name: &str) -> PathBuf {
-        self.0.path(name)
-    }
-    fn list(&self) -> Result<Vec<String>, Error> {
-        self.0.list()
-    }
-    fn create(&self, name: &str, bytes: u64) -> Result<(), Error> {
-        self.0.create(name, bytes)
-    }
-    fn open(&self, name: &str) -> Result<Arc<dyn DiskFile>, Error> {
-        self.0.open(name)
-    }
-    fn rename(&self, from: &str, to: &str) -> Result<(), Error> {
-        self.0.rename(from, to)
-    }
-    fn remove(&self, name: &str) -> Result<(), Error> {
-        self.0.remove(name)
-    }
-    fn free_bytes(&self) -> Result<u64, Error> {
-        Ok(CAPACITY - self.used_bytes())
-    }
-}
 
 struct Direct<'a>(&'a mut Journal);
 
@@ -65,21 +31,20 @@ impl Sink for Direct<'_> {
 }
 
 struct Replica {
-    disk: Arc<SmallDisk>,
+    disk: Arc<SparseDisk>,
     core: Core,
     writer: Writer<()>,
 }
 
 impl Replica {
     /// Opens the replica without a catalog, so that its rows come from the journal.
-    fn open(dir: &tempfile::TempDir) -> Replica {
-        let disk = Arc::new(SmallDisk(Directory::open(dir.path()).unwrap()));
+    fn open(disk: &Arc<SparseDisk>) -> Replica {
         let config =
             JournalConfig { segment_bytes: SEGMENT, reserve_bytes: 4 * SEGMENT, in_background: false };
         let rows = Arc::<MemRows>::default();
         let (core, journal) =
             recover::open(disk.clone(), config, rows, CoreConfig::new(1, 1), 2, &[1]).unwrap();
-        let mut replica = Replica { disk, core, writer: Writer::new(journal) };
+        let mut replica = Replica { disk: disk.clone(), core, writer: Writer::new(journal) };
         replica.tick(1);
         replica
     }
@@ -181,8 +146,8 @@ impl Replica {
 
 #[test]
 fn deleting_frees_disk_space_without_further_writes() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut replica = Replica::open(&dir);
+    let disk = Arc::new(SparseDisk::new(CAPACITY));
+    let mut replica = Replica::open(&disk);
     (0..48).for_each(|number| drop(replica.put(number).unwrap()));
     assert!(!replica.core.status().is_full && replica.disk.used_bytes() >= 7 * SEGMENT);
     // Release five of every six blocks, so that every segment still has some live bytes.
@@ -194,14 +159,14 @@ fn deleting_frees_disk_space_without_further_writes() {
     replica.wait_a_minute();
     assert_eq!(replica.core.checkpoints().checkpoint_number, checkpoint, "an idle replica stops writing");
     drop(replica);
-    let replica = Replica::open(&dir);
+    let replica = Replica::open(&disk);
     (0..48).step_by(6).for_each(|number| replica.assert_has(number));
 }
 
 #[test]
 fn a_full_replica_keeps_accepting_small_rows_and_recovers_after_deletions() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut replica = Replica::open(&dir);
+    let disk = Arc::new(SparseDisk::new(CAPACITY));
+    let mut replica = Replica::open(&disk);
     let count = replica.fill();
     // Each heartbeat write takes a whole disk block, so together they need more than the reserved disk space.
     for _ in 0..400 {
@@ -215,14 +180,14 @@ fn a_full_replica_keeps_accepting_small_rows_and_recovers_after_deletions() {
     assert!(replica.disk.used_bytes() <= 4 * SEGMENT, "{:?}", replica.disk.list());
     replica.put(u8::MAX).unwrap();
     drop(replica);
-    let replica = Replica::open(&dir);
+    let replica = Replica::open(&disk);
     (0..count).step_by(6).chain([u8::MAX]).for_each(|number| replica.assert_has(number));
 }
 
 #[test]
 fn an_embedded_replica_frees_disk_space_before_it_stops() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut replica = Replica::open(&dir);
+    let disk = Arc::new(SparseDisk::new(CAPACITY));
+    let mut replica = Replica::open(&disk);
     (0..48).for_each(|number| drop(replica.put(number).unwrap()));
     (1..48).for_each(|number| replica.delete(number));
     let (ready, mut is_ready) = oneshot::channel();
@@ -232,15 +197,15 @@ fn an_embedded_replica_frees_disk_space_before_it_stops() {
     }
     assert!(replica.disk.used_bytes() <= 3 * SEGMENT, "{:?}", replica.disk.list());
     drop(replica);
-    Replica::open(&dir).assert_has(0);
+    Replica::open(&disk).assert_has(0);
 }
 
 #[test]
 fn a_snapshot_that_raft_declined_is_freed_and_not_adopted_after_a_restart() {
     const INDEX: u64 = 200;
     for catches_up in [false, true] {
-        let dir = tempfile::tempdir().unwrap();
-        let mut replica = Replica::open(&dir);
+        let disk = Arc::new(SparseDisk::new(CAPACITY));
+        let mut replica = Replica::open(&disk);
         replica.put(0).unwrap();
         let value = replica.core.catalog().raw(&Key::block(1, Hash([0; 32])).0).unwrap().unwrap();
         // Each of the snapshot's two pages holds one block.
@@ -267,7 +232,7 @@ fn a_snapshot_that_raft_declined_is_freed_and_not_adopted_after_a_restart() {
         }
         replica.wait_a_minute();
         drop(replica);
-        let replica = Replica::open(&dir);
+        let replica = Replica::open(&disk);
         assert!(replica.disk.used_bytes() <= 3 * SEGMENT, "{:?}", replica.disk.list());
         assert_eq!(replica.core.catalog().raw(&Key::block(1, Hash([0; 32])).0).unwrap(), None);
         (36..41).for_each(|number| replica.assert_has(number));
@@ -276,8 +241,8 @@ fn a_snapshot_that_raft_declined_is_freed_and_not_adopted_after_a_restart() {
 
 #[test]
 fn a_fetch_that_the_log_has_overtaken_stops_blocking_reclamation() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut replica = Replica::open(&dir);
+    let disk = Arc::new(SparseDisk::new(CAPACITY));
+    let mut replica = Replica::open(&disk);
     replica.offer_snapshot(1, 60);
     (0..48).for_each(|number| drop(replica.put(number).unwrap()));
     replica.tick(1);
@@ -290,8 +255,8 @@ fn a_fetch_that_the_log_has_overtaken_stops_blocking_reclamation() {
 #[test]
 fn a_replica_without_room_for_a_second_copy_fetches_one_snapshot_at_a_time() {
     for (blocks, fetching) in [(8, vec![0, 1]), (64, vec![1])] {
-        let dir = tempfile::tempdir().unwrap();
-        let mut replica = Replica::open(&dir);
+        let disk = Arc::new(SparseDisk::new(CAPACITY));
+        let mut replica = Replica::open(&disk);
         (0..blocks).for_each(|number| drop(replica.put(number).unwrap()));
         assert!(!replica.core.status().is_full);
         replica.offer_snapshot(1, 500);
@@ -302,8 +267,8 @@ fn a_replica_without_room_for_a_second_copy_fetches_one_snapshot_at_a_time() {
 
 #[test]
 fn a_snapshot_that_did_not_fit_yields_to_another_group() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut replica = Replica::open(&dir);
+    let disk = Arc::new(SparseDisk::new(CAPACITY));
+    let mut replica = Replica::open(&disk);
     replica.fill();
     let value = replica.core.catalog().raw(&Key::block(1, Hash([0; 32])).0).unwrap().unwrap();
     let row = |number: u8| PageRow {
@@ -326,8 +291,8 @@ fn a_snapshot_that_did_not_fit_yields_to_another_group() {
 
 #[test]
 fn a_fetch_moves_to_a_new_leader_that_offers_the_same_index() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut replica = Replica::open(&dir);
+    let disk = Arc::new(SparseDisk::new(CAPACITY));
+    let mut replica = Replica::open(&disk);
     replica.offer_snapshot(1, 500);
     let mut offer = replica.core.groups()[1].fetch.as_ref().unwrap().message.clone();
     offer.from = 3;

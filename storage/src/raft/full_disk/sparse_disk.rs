@@ -27,6 +27,10 @@ impl SparseDisk {
     pub fn new(capacity: u64) -> SparseDisk {
         SparseDisk { capacity: Mutex::new(capacity), files: Mutex::default() }
     }
+
+    pub fn used_bytes(&self) -> u64 {
+        self.files.lock().values().map(|file| file.length).sum()
+    }
 }
 
 impl Disk for SparseDisk {
@@ -60,7 +64,7 @@ impl Disk for SparseDisk {
     }
 
     fn free_bytes(&self) -> Result<u64, Error> {
-        Ok(*self.capacity.lock() - self.files.lock().values().map(|file| file.length).sum::<u64>())
+        Ok(*self.capacity.lock() - self.used_bytes())
     }
 }
 

@@ -228,6 +228,15 @@ impl Cluster {
         added == count
     }
 
+    fn record(&mut self, number: u8, group: u32, blocks: u8) -> Recording {
+        let mut recording = Recording { number, group, blocks: 0 };
+        while recording.blocks < blocks {
+            let count = (blocks - recording.blocks).min(4);
+            self.extend(&mut recording, count);
+        }
+        recording
+    }
+
     fn delete(&mut self, recording: &Recording) -> bool {
         let command = Command::DropOwner { owner: RecordingId([recording.number; 16]), until: u64::MAX };
         let answer = self.propose(recording.group, command, vec![]);
@@ -340,10 +349,7 @@ fn uncommitted_entry_keeps_only_its_own_segment_and_survives_a_restart() {
     cluster.cut_off = Some(1);
     let leader = cluster.leader(1).unwrap().id;
     cluster.put(&Recording { number: 0, group: 1, blocks: 0 }, 0);
-    let mut recording = Recording { number: 1, group: 2, blocks: 0 };
-    while recording.blocks < 200 {
-        cluster.extend(&mut recording, 4);
-    }
+    let recording = cluster.record(1, 2, 200);
     while !cluster.delete(&recording) {}
     cluster.wait(20);
     let segments = cluster.running[&leader].writer.journal.segments();
@@ -376,26 +382,40 @@ fn replica_accepts_no_more_of_a_burst_than_it_can_write() {
     let mut cluster = Cluster::new(1, [200; 3]);
     let recordings = [1, 2, 3, 4].map(|group| Recording { number: group as u8, group, blocks: 0 });
     assert!(cluster.statuses().iter().all(|status| !status.is_full));
+    let mut answers = vec![];
     for recording in &recordings {
-        (0..120).for_each(|block| drop(cluster.put(recording, block)));
+        answers.extend((0..120).map(|block| cluster.put(recording, block)));
     }
     cluster.wait(10);
+    let accepted = answers.iter_mut().filter_map(|answer| answer.try_recv().ok()?.ok()).count();
+    assert!((1..answers.len()).contains(&accepted), "{accepted} blocks were accepted");
     assert!(cluster.running.values().all(|replica| replica.writer.is_idle()));
 }
 
 #[test]
 fn replica_that_has_put_off_a_snapshot_catches_up_at_once_on_a_larger_disk() {
     let mut cluster = Cluster::new(1, [4000, 300, 4000]);
-    let mut recordings = [1, 2, 3, 4].map(|group| Recording { number: group as u8, group, blocks: 0 });
-    for recording in &mut recordings {
-        while recording.blocks < 160 {
-            cluster.extend(recording, 4);
-        }
-    }
+    let recordings = [1, 2, 3, 4].map(|group| cluster.record(group as u8, group, 160));
     // Leaders make offers to a full follower at the start of each minute.
     cluster.wait(80 - cluster.now / SECOND_TICKS);
     assert!(cluster.running[&2].core.groups().iter().any(Group::has_deferred_snapshot));
     *cluster.disks[1].capacity.lock() = 4000 << 20;
     cluster.wait(20);
     assert!(recordings.iter().all(|recording| cluster.copies(recording) == 3));
+}
+
+#[test]
+fn replica_that_is_too_small_gets_one_offer_a_minute() {
+    let mut cluster = Cluster::new(1, [4000, 480, 4000]);
+    cluster.running.remove(&2);
+    cluster.record(1, 1, 250);
+    cluster.record(2, 1, 250);
+    // Freeing space truncates the log, so replica 2 needs a snapshot.
+    let deleted = cluster.record(3, 1, 250);
+    while !cluster.delete(&deleted) {}
+    cluster.wait(30);
+    cluster.start(2);
+    cluster.wait(180);
+    let discarded = cluster.running[&2].core.groups()[1].discarded_fetches;
+    assert!((2..=4).contains(&discarded), "{discarded} snapshots were discarded");
 }
