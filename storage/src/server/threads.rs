@@ -21,7 +21,8 @@ use crate::state::checkpoint::decode_rows;
 use crate::state::command::newer_version;
 use crate::state::levels::LEVEL;
 use crate::state::maintenance::{self, Job};
-use crate::state::rows::{MemRows, Rows, SledRows};
+use crate::state::renewal::RenewableRows;
+use crate::state::rows::{MemRows, Rows};
 use crate::state::schema::Key;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -115,7 +116,7 @@ pub fn open(dir: &Path, config: CoreConfig, groups: u32, voters: &[u64]) -> Resu
     let was_full_at_exit = fs::remove_file(dir.join(NO_SPACE)).is_ok();
     let has_space = !was_full_at_exit && Directory::open(dir)?.free_bytes()? >= CATALOG_FREE_BYTES_MIN;
     let stored = || match has_space {
-        true => SledRows::open(&catalog).map(|rows| Arc::new(rows) as Arc<dyn Rows>),
+        true => RenewableRows::open(&catalog).map(|rows| Arc::new(rows) as Arc<dyn Rows>),
         false => Err(Error::Catalog(sled::Error::Io(std::io::ErrorKind::StorageFull.into()))),
     };
     let on_disk = match open_with(stored()) {

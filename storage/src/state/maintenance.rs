@@ -169,10 +169,12 @@ fn write_checkpoint(
         result.bytes += frames.iter().map(|frame| frame.bytes() as u64).sum::<u64>();
         sink.write(frames).map(drop)
     };
+    let mut row_bytes = 0;
     for (group, row) in &checkpoint.groups {
         let mut dump = CheckpointEncoder::new(*group, row);
         let mut frames = vec![];
         visit(rows, Key::span_of_group(*group), |key, value| {
+            row_bytes += (key.len() + value.len()) as u64;
             frames.extend(dump.add((key, value)));
             if frames.len() < CHECKPOINT_BATCH_FRAMES { Ok(()) } else { write(std::mem::take(&mut frames)) }
         })?;
@@ -191,6 +193,7 @@ fn write_checkpoint(
     };
     sink.write(vec![frame])?;
     segments.recycle(&checkpoint.unused)?;
+    rows.shrink(row_bytes, segments.writable_bytes().saturating_sub(segments.spare_bytes()));
     result.checkpoint = Some(checkpoint.groups.clone());
     Ok(())
 }

@@ -13,6 +13,7 @@ pub mod maintenance;
 pub mod merge;
 mod overlay;
 mod references;
+pub mod renewal;
 mod rewrite;
 pub mod rows;
 pub mod schema;

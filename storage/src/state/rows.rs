@@ -37,6 +37,9 @@ pub trait Rows: Send + Sync + std::fmt::Debug {
     fn check(&self) -> Result<(), Error> {
         Ok(())
     }
+    /// Frees the space of removed rows, if that is worthwhile and possible with `free_bytes` of disk space. The rows take
+    /// `row_bytes`, and must not change meanwhile.
+    fn shrink(&self, _row_bytes: u64, _free_bytes: u64) {}
     /// Marks the store as damaged, so that it is rebuilt from the journal.
     fn record_fault(&self, why: &Error) {
         tracing::error!(%why, "the catalog's rows are damaged");
