@@ -368,6 +368,8 @@ impl Core {
                 let is_taken = group.node.snap().is_some_and(|s| s.get_metadata().index == at.index);
                 if !is_taken {
                     group.fetch = None;
+                } else if id != 0 {
+                    self.space.forget_overflow();
                 }
             }
         }

@@ -47,7 +47,7 @@ pub(crate) struct DiskSpace {
     is_full: bool,
     /// Whether the replica still needs a snapshot that it has deferred for lack of space.
     has_deferred_snapshot: bool,
-    /// The journal's capacity when a snapshot filled the disk, as long as any snapshot is deferred.
+    /// The journal's capacity when a snapshot filled the disk, until another one fits or none is needed.
     insufficient_capacity: Option<u64>,
     /// The size of the newest checkpoint, in bytes.
     checkpoint_size: u64,
@@ -126,6 +126,11 @@ impl DiskSpace {
     /// Notes that a snapshot has filled the disk.
     pub(crate) fn record_overflow(&mut self) {
         self.insufficient_capacity = Some(self.capacity());
+    }
+
+    /// Notes that a shard's snapshot has fitted. The others may now fit too, because data may have been deleted.
+    pub(crate) fn forget_overflow(&mut self) {
+        self.insufficient_capacity = None;
     }
 
     pub(crate) fn set_has_deferred_snapshot(&mut self, has_one: bool) {

@@ -419,3 +419,21 @@ fn replica_that_is_too_small_gets_one_offer_a_minute() {
     let discarded = cluster.running[&2].core.groups()[1].discarded_fetches;
     assert!((2..=4).contains(&discarded), "{discarded} snapshots were discarded");
 }
+
+#[test]
+fn replica_that_was_too_small_takes_all_shards_at_once_after_a_deletion() {
+    let mut cluster = Cluster::new(1, [4000, 480, 4000]);
+    cluster.running.remove(&2);
+    let kept = [1, 2, 3, 4].map(|group| cluster.record(group as u8, group, 40));
+    let large =
+        [1, 2, 3, 4].map(|group| [10, 20].map(|number| cluster.record(number + group as u8, group, 220)));
+    let outdated = cluster.record(30, 1, 250);
+    while !cluster.delete(&outdated) {}
+    cluster.wait(30);
+    cluster.start(2);
+    cluster.wait(40);
+    assert!(cluster.running[&2].core.groups().iter().any(|group| group.discarded_fetches > 0));
+    large.iter().flatten().for_each(|recording| while !cluster.delete(recording) {});
+    cluster.wait(90);
+    assert!(kept.iter().all(|recording| cluster.copies(recording) == 3));
+}
