@@ -47,7 +47,7 @@ static int fails(int fd, const char *kind, const char *name)
 	is_full = !strcmp(what, "catalog full");
 	if (is_full)
 		strcpy(what, "catalog write");
-	ending = is_catalog ? "/catalog/db" : ".seg";
+	ending = is_catalog ? "/db" : ".seg";
 	suffix = strlen(ending);
 	snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
 	length = readlink(link, path, sizeof path);

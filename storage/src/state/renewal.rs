@@ -1,7 +1,7 @@
 //! Replaces the catalog's sled database with a fresh copy once it is mostly garbage.
 //!
-//! sled 0.34 does not fully reuse the space of removed rows. Its file, its memory and its start time would therefore grow
-//! with every row that has ever been hot.
+//! Under a sustained load, sled 0.34 frees the space of removed rows more slowly than merges remove them. Its file, its
+//! memory and its start time would therefore grow with every recording, until the replica has been idle for a while.
 //!
 //! ```text
 //! catalog/db ...      generation 0, where all releases look
@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 /// A fresh database takes at most about this many times the size of its rows, plus [`EMPTY_BYTES`].
 const FRESH_FACTOR: u64 = 8;
 const EMPTY_BYTES: u64 = 16 << 20;
-/// The number of rows that are copied at a time.
-const BATCH_ROWS: usize = 4096;
+/// The number of rows that are copied at a time. While sled applies a batch, it blocks the readers of all databases.
+const BATCH_ROWS: usize = 256;
 
 /// A key-value store on disk whose size follows its rows.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub struct RenewableRows {
 struct Generation {
     number: u64,
     rows: SledRows,
-    /// The size of the database after the last attempt to renew it.
+    /// The size of the database when it was copied, or 0 if it was opened.
     renewed_bytes: u64,
 }
 
@@ -72,14 +72,15 @@ impl RenewableRows {
         copy.fault().or_else(|| self.fault()).map_or(Ok(copy), Err)
     }
 
-    /// Replaces the generation `old`. Readers wait only for the exchange of the two databases.
+    /// Replaces the generation `old` with a copy.
     fn replace(&self, old: u64) -> Result<(), Error> {
         let number = old + 1;
         let rows = self.copy_to(number)?;
         let old_path = path_of(&self.dir, old);
         fs::remove_file(old_path.join("db")).at("remove", &old_path)?;
-        let replaced =
-            std::mem::replace(&mut *self.current.write(), Generation { number, rows, renewed_bytes: 0 });
+        let renewed = Generation { number, rows, renewed_bytes: self.file_bytes(number) };
+        // Close the old database only after releasing the lock.
+        let replaced = std::mem::replace(&mut *self.current.write(), renewed);
         drop(replaced);
         sync_directory(&old_path)
     }
@@ -129,8 +130,6 @@ impl Rows for RenewableRows {
         }
         let number = self.current.read().number;
         remove_other_generations(&self.dir, number);
-        let bytes = self.file_bytes(number);
-        self.current.write().renewed_bytes = bytes;
     }
 }
 
@@ -226,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_renewal_keeps_the_rows_usable() {
+    fn failed_renewal_keeps_the_rows_and_is_repeated() {
         let dir = tempfile::tempdir().unwrap();
         let rows = RenewableRows::open(dir.path()).unwrap();
         let kept = changes(0..10, Some(vec![7]));
@@ -236,5 +235,7 @@ mod tests {
         rows.shrink(50, u64::MAX);
         assert!(rows.fault().is_none() && dir.path().join("db").exists());
         assert_eq!(contents(&rows), kept);
+        rows.shrink(50, u64::MAX);
+        assert_eq!((rows.current.read().number, contents(&rows)), (1, kept));
     }
 }
