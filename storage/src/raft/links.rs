@@ -28,7 +28,7 @@ pub(crate) struct Links {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DiskState {
     Roomy = 0,
-    /// The replica has deferred a snapshot, because its disk has no room for a second copy of its journal.
+    /// The replica has deferred a snapshot, and its disk may still be too small for it.
     Tight = 1,
     Full = 2,
 }

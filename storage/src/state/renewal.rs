@@ -40,7 +40,7 @@ struct Generation {
 }
 
 impl RenewableRows {
-    /// Opens the store in `dir`, and removes what an interrupted renewal has left.
+    /// Opens the store in `dir`, and removes the leftovers of an interrupted renewal.
     pub fn open(dir: &Path) -> Result<RenewableRows, Error> {
         let has_database = |number: &u64| path_of(dir, *number).join("db").exists();
         let numbers = names_in(dir).into_iter().filter_map(|name| name.parse().ok());
