@@ -26,6 +26,7 @@ pub async fn run(cluster: &Cluster, command: Ui, access: Access<'_>) -> Result<u
     cluster.call(info).await?;
     let listener = listen(command.port).await?;
     let url = format!("http://{}/", listener.local_addr()?);
+    let stop = shutdown_signal();
     output::line(url.clone())?;
     output::eprint_line("heddle: only you can open this address; press Ctrl-C to stop");
     if !command.no_open {
@@ -33,7 +34,7 @@ pub async fn run(cluster: &Cluster, command: Ui, access: Access<'_>) -> Result<u
     }
     tokio::select! {
         served = serve(listener, cluster, access) => served?,
-        () = shutdown_signal() => {}
+        () = stop => {}
     }
     Ok(OK)
 }

@@ -36,29 +36,45 @@ pub fn unless_ignored(signal: Signal) -> impl Future<Output = ()> {
     let mask =
         status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
     let is_ignored = mask.is_some_and(|mask| (mask >> (signal.as_raw() - 1)) & 1 == 1);
-    let stream = if is_ignored { None } else { unix::signal(SignalKind::from_raw(signal.as_raw())).ok() };
+    receive(if is_ignored { None } else { unix::signal(SignalKind::from_raw(signal.as_raw())).ok() })
+}
+
+/// Installs handlers for SIGINT and SIGTERM, and returns a future that waits for one of them.
+///
+/// These signals no longer kill the process afterwards. One that arrives during this call, or while no such future exists,
+/// is lost. A command must therefore call this before it announces that it is ready, and a loop before it starts.
+pub fn shutdown_signal() -> impl Future<Output = ()> {
+    let terminate = unix::signal(SignalKind::terminate()).ok();
+    let interrupt = unix::signal(SignalKind::interrupt()).ok();
     async move {
-        match stream {
-            Some(mut stream) => _ = stream.recv().await,
-            None => std::future::pending().await,
+        tokio::select! {
+            () = receive(terminate) => {}
+            () = receive(interrupt) => {}
         }
     }
 }
 
-/// Waits for SIGINT or SIGTERM.
-///
-/// After the first call these signals no longer kill the process, and one that arrives while no such future exists
-/// is lost. A loop must therefore create the future once, before it starts.
-pub async fn shutdown_signal() {
-    match unix::signal(SignalKind::terminate()) {
-        Ok(mut terminate) => {
-            tokio::select! {
-                _ = tokio::signal::ctrl_c() => {}
-                _ = terminate.recv() => {}
-            }
-        }
-        Err(_) => {
-            let _ = tokio::signal::ctrl_c().await;
+async fn receive(stream: Option<unix::Signal>) {
+    match stream {
+        Some(mut stream) => _ = stream.recv().await,
+        None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::process::{getpid, kill_process};
+    use std::time::Duration;
+
+    #[tokio::test]
+    async fn shutdown_signal_keeps_a_signal_that_arrives_before_the_first_poll() {
+        for signal in [Signal::TERM, Signal::INT] {
+            let mut witness = Signals::catch().unwrap();
+            let stop = shutdown_signal();
+            kill_process(getpid(), signal).unwrap();
+            assert_eq!(witness.next().await, signal);
+            tokio::time::timeout(Duration::from_secs(60), stop).await.expect("the signal was lost");
         }
     }
 }

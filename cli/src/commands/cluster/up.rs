@@ -36,6 +36,7 @@ pub async fn run(command: Up, format: Format) -> Result<u8> {
         let restored = restore::take_over(&Cluster::in_dir(&command.data)?, url, false).await;
         is_complete = restored.map_err(readable_error)? == OK;
     }
+    let mut stop = std::pin::pin!(shutdown_signal());
     match format {
         Format::Yaml => output::value(format, &cluster.file())?,
         _ => println!("{}", serde_json::to_string_pretty(&cluster.file())?),
@@ -44,7 +45,6 @@ pub async fn run(command: Up, format: Format) -> Result<u8> {
     if !is_complete {
         output::eprint_line(format_args!("heddle: the restore is incomplete; see the errors above"));
     }
-    let mut stop = std::pin::pin!(shutdown_signal());
     loop {
         tokio::select! {
             () = &mut stop => break,

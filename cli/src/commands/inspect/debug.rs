@@ -84,8 +84,9 @@ pub async fn run(cluster: &Cluster, command: Debug, access: Access<'_>, format: 
     server.target.commands.extend(files.iter().map(|file| file.command.clone()));
     server.target.commands.extend((!files.is_empty()).then(|| "frame".into()));
     let source = Source::new(Some(symbols.table.frame(server.target.pc)), vec![]);
+    let stop = crate::process::signals::shutdown_signal();
     print(&command.recording, &server.target, &source, format)?;
-    server.serve_until(crate::process::signals::shutdown_signal()).await?;
+    server.serve_until(stop).await?;
     Ok(OK)
 }
 

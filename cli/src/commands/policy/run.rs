@@ -47,6 +47,7 @@ pub async fn run(cluster: &Cluster, command: RunPolicy, format: Format) -> Resul
         details.view = requested.view;
         return report(&details, format!("{text}; `heddle describe policy {name}` shows the result"), format);
     }
+    let stop = shutdown_signal();
     output::eprint_line(text);
     let mut progress = Progress::new(name, 0);
     let show_step = |run: &Run| {
@@ -55,7 +56,7 @@ pub async fn run(cluster: &Cluster, command: RunPolicy, format: Format) -> Resul
     };
     let run = tokio::select! {
         run = policies.wait(&requested, show_step) => run?,
-        () = shutdown_signal() => {
+        () = stop => {
             output::eprint_line(format_args!("heddle: the run continues; `heddle policy pause {name}` cancels it"));
             return Ok(INTERRUPTED);
         }

@@ -30,11 +30,12 @@ pub(super) async fn run(config: CoordinatorConfig, options: Options) -> Result<(
         return run_with_standby(listener, config, options).await;
     }
     let public_url = options.public_url.as_ref().map(ToString::to_string);
+    let mut stop = std::pin::pin!(shutdown_signal());
     let coordinator = tokio::select! {
         started = Coordinator::start_with(config, options.pause_policies) => {
             started?.with_public_url(public_url)
         }
-        () = shutdown_signal() => return Ok(()),
+        () = &mut stop => return Ok(()),
     };
     tokio::select! {
         served = serve_when_ready(
@@ -44,7 +45,7 @@ pub(super) async fn run(config: CoordinatorConfig, options: Options) -> Result<(
             coordinator.watch_readiness(),
         ) => Ok(served?),
         reason = coordinator.stopped() => bail!("the coordinator stopped: {reason}"),
-        () = shutdown_signal() => Ok(()),
+        () = stop => Ok(()),
     }
 }
 

@@ -70,6 +70,7 @@ pub(super) async fn run(options: Options) -> Result<()> {
         memory_mib: memory,
         block_cache: open_block_cache(block_cache)?,
     })?;
+    let stop = shutdown_signal();
     tokio::select! {
         served = serve_when_ready(
             listener,
@@ -79,7 +80,7 @@ pub(super) async fn run(options: Options) -> Result<()> {
         ) => Ok(served?),
         () = worker.run() => bail!("the node's worker stopped unexpectedly"),
         () = async {
-            shutdown_signal().await;
+            stop.await;
             // Hand off the running tasks, except with `--with-parent`. In that case the whole cluster is
             // stopping, so no other node could take them over.
             if !with_parent {

@@ -105,18 +105,20 @@ pub(super) async fn run(options: Options) -> Result<()> {
         recovery::run(&config, &name, replace, || bind(listen, with_parent)).await?;
     }
     let listener = bind(listen, with_parent)?;
+    // Until this is first polled, a signal kills the process, which need not finish opening its journal.
+    let mut stop = std::pin::pin!(async { shutdown_signal().await });
     if (replace || is_joining) && !is_restart {
         // Check the directory first, so that the membership is not changed for a replica that cannot
         // start.
         Replica::check_dir(&config.dir)?;
         tokio::select! {
             replaced = replace_lost(&mut config, join) => replaced?,
-            () = shutdown_signal() => return Ok(()),
+            () = &mut stop => return Ok(()),
         }
     } else if let Some(url) = join {
         join_cluster(&mut config, url).await?;
     }
-    serve(config, listener, replace && is_restart, with_parent).await
+    serve(config, listener, replace && is_restart, with_parent, stop).await
 }
 
 /// Starts the replica and serves requests. With `may_replace`, an empty replica that the cluster refuses is
@@ -126,6 +128,7 @@ async fn serve(
     listener: Listener,
     may_replace: bool,
     with_parent: bool,
+    stop: impl Future<Output = ()>,
 ) -> Result<()> {
     let started_at = Instant::now();
     let replica = Replica::start(config).context("cannot start the replica")?;
@@ -142,7 +145,7 @@ async fn serve(
         end = replica.stopped() => next_step(end, started_at.elapsed(), may_replace),
         // The replica keeps serving during its graceful shutdown.
         () = async {
-            shutdown_signal().await;
+            stop.await;
             // Hand the leadership of this replica's shards to other replicas, except with `--with-parent`. In
             // that case the whole cluster is stopping, so no other replica could take over.
             replica.leave(!with_parent, if with_parent { CLUSTER_SHUTDOWN_TIMEOUT } else { SHUTDOWN_TIMEOUT }).await;

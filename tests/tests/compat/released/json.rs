@@ -88,7 +88,7 @@ impl Keys {
         let mut session = Child::spawn(command.stdin(Stdio::null()).stdout(Stdio::piped()));
         let value = Deserializer::from_reader(session.stdout()).into_iter::<Value>().next();
         session.signal(rustix::process::Signal::TERM);
-        session.wait();
+        assert_eq!(session.wait().code(), Some(0));
         self.seen.extend(surface::keys(name, &value.unwrap().unwrap()));
     }
 }
