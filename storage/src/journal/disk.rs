@@ -72,10 +72,19 @@ impl Directory {
     fn stat(&self) -> Result<rustix::fs::StatVfs, Error> {
         rustix::fs::statvfs(&self.0).map_err(io::Error::from).at("inspect", &self.0)
     }
+}
 
-    fn sync(&self) -> Result<(), Error> {
-        File::open(&self.0).and_then(|dir| dir.sync_all()).at("sync", &self.0)
-    }
+/// Makes a file, or the entries of a directory, durable.
+pub(crate) fn sync_path(path: &Path) -> Result<(), Error> {
+    File::open(path).and_then(|file| file.sync_all()).at("sync", path)
+}
+
+/// Returns the sorted names in a directory, or none if it cannot be read.
+pub(crate) fn names_in(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut names: Vec<String> = entries.map(|entry| entry.file_name().to_string_lossy().into()).collect();
+    names.sort_unstable();
+    names
 }
 
 impl Disk for Directory {
@@ -108,7 +117,7 @@ impl Disk for Directory {
             return Err(error).at("allocate space for", &part);
         }
         fs::rename(&part, &path).at("rename a file to", &path)?;
-        self.sync()
+        sync_path(&self.0)
     }
 
     fn open(&self, name: &str) -> Result<Arc<dyn DiskFile>, Error> {
@@ -119,7 +128,7 @@ impl Disk for Directory {
     fn rename(&self, from: &str, to: &str) -> Result<(), Error> {
         let path = self.path(to);
         fs::rename(self.path(from), &path).at("rename a file to", &path)?;
-        self.sync()
+        sync_path(&self.0)
     }
 
     fn remove(&self, name: &str) -> Result<(), Error> {

@@ -1,6 +1,7 @@
 //! Atomic, durable replacement of the small files in a replica's data directory.
 
 use crate::error::{Error, IoContext};
+use crate::journal::disk::sync_path;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
@@ -21,5 +22,5 @@ pub(crate) fn write_synced_with(
     file.write_all(&bytes(&part)?).at("write to", &part)?;
     file.sync_all().at("sync", &part)?;
     fs::rename(&part, path).at("rename a file to", path)?;
-    File::open(dir).and_then(|dir| dir.sync_all()).at("sync", dir)
+    sync_path(dir)
 }

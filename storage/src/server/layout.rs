@@ -1,6 +1,7 @@
 //! The files of a replica's directory. Anything else in that directory belongs to the user and is left alone.
 
 use crate::error::{Error, IoContext};
+use crate::journal::disk::{names_in, sync_path};
 use crate::journal::{is_partial_segment, parse_segment_name};
 use crate::server::atomic_file::write_synced;
 use heddle_link::private::private_dir;
@@ -35,7 +36,7 @@ pub(crate) fn check_unused(dir: &Path) -> Result<(), Error> {
     // An empty subdirectory counts as unused, because it may be a mount point that was prepared for the
     // replica.
     let is_used = |name: &&str| match dir.join(name) {
-        path if path.is_dir() => !names(&path).is_empty(),
+        path if path.is_dir() => !names_in(&path).is_empty(),
         path => path.exists(),
     };
     match FILES.into_iter().chain([CATALOG]).find(is_used) {
@@ -49,7 +50,7 @@ pub(crate) fn check_unused(dir: &Path) -> Result<(), Error> {
 
 /// Returns whether the journal in a replica's directory has a segment.
 pub(crate) fn has_segments(dir: &Path) -> bool {
-    names(&dir.join(JOURNAL)).iter().any(|name| parse_segment_name(name).is_some())
+    names_in(&dir.join(JOURNAL)).iter().any(|name| parse_segment_name(name).is_some())
 }
 
 /// Removes the files of a stopped replica. If a crash interrupts this, the replica can still start as an
@@ -60,22 +61,22 @@ pub(crate) fn remove_replica(dir: &Path) -> Result<(), Error> {
     ignore_missing(fs::remove_dir_all(&catalog)).at("remove", &catalog)?;
     // Remove the newest segment first, so that a crash cannot leave a gap, which would keep the journal from
     // opening.
-    for name in names(&journal).iter().rev() {
+    for name in names_in(&journal).iter().rev() {
         if parse_segment_name(name).is_some() || is_partial_segment(name) {
             remove(&journal.join(name))?;
         }
     }
-    sync(&journal)?;
+    sync_path(&journal)?;
     FILES.iter().try_for_each(|name| remove(&dir.join(name)))?;
-    sync(dir)?;
+    sync_path(dir)?;
     remove(&dir.join(IDENTITY))?;
-    sync(dir)
+    sync_path(dir)
 }
 
 /// Removes what a stopped replica knows about its peers.
 pub(crate) fn forget_peers(dir: &Path) -> Result<(), Error> {
     [INCARNATIONS, RUNS].iter().try_for_each(|name| remove(&dir.join(name)))?;
-    sync(dir)
+    sync_path(dir)
 }
 
 /// Copies a stopped replica, without its catalog, into the first subdirectory `before-recovery-N` that holds no
@@ -88,17 +89,17 @@ pub(crate) fn keep_copy(dir: &Path) -> Result<PathBuf, Error> {
     private_dir(&to.join(JOURNAL), false)?;
     check_unused(&to)?;
     remove_replica(&to)?;
-    let segments = names(&dir.join(JOURNAL)).into_iter().filter(|name| parse_segment_name(name).is_some());
+    let segments = names_in(&dir.join(JOURNAL)).into_iter().filter(|name| parse_segment_name(name).is_some());
     let files = segments.map(|name| Path::new(JOURNAL).join(name)).chain(FILES.map(PathBuf::from));
     let copy = || {
         for file in files.filter(|file| dir.join(file).exists()) {
             fs::copy(dir.join(&file), to.join(&file)).at("copy", &dir.join(&file))?;
-            sync(&to.join(&file))?;
+            sync_path(&to.join(&file))?;
         }
-        sync(&to.join(JOURNAL))?;
+        sync_path(&to.join(JOURNAL))?;
         let identity = dir.join(IDENTITY);
         write_synced(&to, &to.join(IDENTITY), &fs::read(&identity).at("read", &identity)?)?;
-        sync(dir)
+        sync_path(dir)
     };
     let Err(error) = copy() else { return Ok(to) };
     remove_replica(&to)?;
@@ -110,18 +111,6 @@ pub(crate) fn keep_copy(dir: &Path) -> Result<PathBuf, Error> {
 
 fn remove(path: &Path) -> Result<(), Error> {
     ignore_missing(fs::remove_file(path)).at("remove", path)
-}
-
-fn sync(path: &Path) -> Result<(), Error> {
-    fs::File::open(path).and_then(|file| file.sync_all()).at("sync", path)
-}
-
-/// Returns the sorted names in a directory, or none if it cannot be read.
-fn names(dir: &Path) -> Vec<String> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut names: Vec<String> = entries.map(|entry| entry.file_name().to_string_lossy().into()).collect();
-    names.sort_unstable();
-    names
 }
 
 fn ignore_missing(removed: io::Result<()>) -> io::Result<()> {
@@ -168,9 +157,9 @@ mod tests {
         let journal = dir.path().join(JOURNAL);
         let config = JournalConfig { segment_bytes: 64 << 10, reserve_bytes: 0, in_background: false };
         Journal::open(Arc::new(Directory::open(&journal).unwrap()), config, |_| {}).unwrap();
-        assert_eq!(names(&journal), ["0000000000000001.seg", "1.seg", "download.part"]);
+        assert_eq!(names_in(&journal), ["0000000000000001.seg", "1.seg", "download.part"]);
         remove_replica(dir.path()).unwrap();
-        assert_eq!(names(dir.path()), ["journal", "notes.txt"]);
-        assert_eq!(names(&journal), ["1.seg", "download.part"]);
+        assert_eq!(names_in(dir.path()), ["journal", "notes.txt"]);
+        assert_eq!(names_in(&journal), ["1.seg", "download.part"]);
     }
 }

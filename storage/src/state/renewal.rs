@@ -11,11 +11,12 @@
 //! before 0.8.0 finds no database in a renewed catalog, and rebuilds generation 0 from the journal.
 
 use crate::error::{Error, IoContext};
+use crate::journal::disk::{names_in, sync_path};
 use crate::state::maintenance::visit;
 use crate::state::overlay::Changes;
 use crate::state::rows::{Row, Rows, SledRows};
 use parking_lot::RwLock;
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 
 /// A fresh database takes at most about this many times the size of its rows, plus [`EMPTY_BYTES`].
@@ -67,8 +68,8 @@ impl RenewableRows {
         })?;
         copy.apply(&batch)?;
         copy.sync()?;
-        sync_directory(&path)?;
-        sync_directory(&self.dir)?;
+        sync_path(&path)?;
+        sync_path(&self.dir)?;
         copy.fault().or_else(|| self.fault()).map_or(Ok(copy), Err)
     }
 
@@ -82,7 +83,7 @@ impl RenewableRows {
         // Close the old database only after releasing the lock.
         let replaced = std::mem::replace(&mut *self.current.write(), renewed);
         drop(replaced);
-        sync_directory(&old_path)
+        sync_path(&old_path)
     }
 }
 
@@ -137,11 +138,6 @@ fn path_of(dir: &Path, generation: u64) -> PathBuf {
     if generation == 0 { dir.into() } else { dir.join(generation.to_string()) }
 }
 
-fn names_in(dir: &Path) -> Vec<String> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
-}
-
 /// Removes the files of all generations but `current`. Whatever remains is removed at the next attempt.
 fn remove_other_generations(dir: &Path, current: u64) {
     for name in names_in(dir) {
@@ -151,10 +147,6 @@ fn remove_other_generations(dir: &Path, current: u64) {
             let _retried = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
         }
     }
-}
-
-fn sync_directory(dir: &Path) -> Result<(), Error> {
-    File::open(dir).and_then(|dir| dir.sync_all()).at("sync", dir)
 }
 
 #[cfg(test)]
@@ -191,8 +183,9 @@ mod tests {
         for number in [1, 2] {
             churn(&rows);
             rows.shrink(25_000, EMPTY_BYTES);
+            assert_eq!(rows.current.read().number, number - 1, "renewed without enough free space");
             rows.shrink(10 << 20, u64::MAX);
-            assert_eq!(rows.current.read().number, number - 1, "it lacks room, or has too many rows");
+            assert_eq!(rows.current.read().number, number - 1, "renewed with little garbage");
             rows.shrink(25_000, u64::MAX);
             assert_eq!(names_in(dir.path()), [number.to_string()]);
             assert!(rows.file_bytes(number) < EMPTY_BYTES / 4);
