@@ -3,7 +3,7 @@
 //! The recordings are generated. Each has its own manifest, log and entry, and shares the packs of one real recording.
 
 use super::Rows;
-use super::cost::{cluster_cpu_seconds, median, peak_resident, resident};
+use super::cost::{becomes_idle, median, peak_resident, resident};
 use super::growth::{command, reopen};
 use anyhow::{Context, Result, ensure};
 use heddle_archive::format::{Entry, LogPart, object_name, revision_of};
@@ -28,10 +28,9 @@ const CONCURRENCY: usize = 512;
 const SUITES: u64 = 50;
 /// The number of times that each short operation is timed. The median is reported.
 const REPETITIONS: usize = 9;
-/// A cluster is idle once it has used less than `IDLE_CORES` for this long.
+/// The time for which a cluster must be idle before it is measured.
 const IDLE_TIME: Duration = Duration::from_secs(10);
-const IDLE_CORES: f64 = 0.3;
-const UPKEEP_TIMEOUT: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The memory limits of the Helm chart, in MB.
 const LIMITS: [(&str, f64); 3] = [("replica-1", 4295.0), ("coordinator", 1074.0), ("node-1", 8590.0)];
 const POLICY: &str = "policy set all -l kind=bench --archive-after 1d --delete-after 10y";
@@ -95,25 +94,13 @@ async fn live_bytes(store: &StoreClient) -> f64 {
     store.replicas().await.iter().map(|row| row.live_bytes).max().unwrap_or(0) as f64
 }
 
-/// Waits until the replicas have detached and merged the new recordings' rows.
-async fn wait_for_upkeep() -> Result<()> {
-    let deadline = Instant::now() + UPKEEP_TIMEOUT;
-    loop {
-        let before = cluster_cpu_seconds();
-        tokio::time::sleep(IDLE_TIME).await;
-        if cluster_cpu_seconds() - before < IDLE_CORES * IDLE_TIME.as_secs_f64() {
-            return Ok(());
-        }
-        ensure!(Instant::now() < deadline, "the cluster is still busy after {UPKEEP_TIMEOUT:?}");
-    }
-}
-
 /// Returns the name, the unit and the value of each figure.
 async fn measure(
     cluster: &mut LocalCluster,
     store: &StoreClient,
 ) -> Result<Vec<(&'static str, &'static str, f64)>> {
-    wait_for_upkeep().await?;
+    // The replicas still detach and merge the rows of the new recordings.
+    ensure!(becomes_idle(IDLE_TIME, IDLE_TIMEOUT).await, "the cluster is still busy after {IDLE_TIMEOUT:?}");
     let home = cluster.dir().to_owned();
     let policies = Cluster::in_dir(&home)?.policies()?;
     let mut runs = vec![];

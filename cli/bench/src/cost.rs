@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 
 /// The number of clock ticks per second. `/proc` reports CPU time in ticks.
 const TICKS: f64 = 100.0;
+/// A cluster that uses fewer cores than this is idle.
+const IDLE_CORES: f64 = 0.25;
 
 /// The time that an operation took.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -62,13 +64,20 @@ pub fn cluster_cpu_seconds() -> f64 {
 /// Waits up to five seconds for the cluster to become idle, so that leftover work from one run does not count
 /// towards the next.
 pub async fn wait_until_cluster_idle() {
-    for _ in 0..50 {
+    becomes_idle(Duration::from_millis(100), Duration::from_secs(5)).await;
+}
+
+/// Waits until the cluster has been idle for `period`. Returns false if that has not happened within `timeout`.
+pub async fn becomes_idle(period: Duration, timeout: Duration) -> bool {
+    let deadline = Instant::now() + timeout;
+    while Instant::now() < deadline {
         let before = cluster_cpu_seconds();
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        if cluster_cpu_seconds() - before < 2.5 / TICKS {
-            return;
+        tokio::time::sleep(period).await;
+        if cluster_cpu_seconds() - before < IDLE_CORES * period.as_secs_f64() {
+            return true;
         }
     }
+    false
 }
 
 /// Runs a command to completion, and returns its cost and its standard output.
