@@ -113,13 +113,15 @@ pub async fn run(cluster: &Cluster, mut first: LocalRun, count: u32, format: For
             spawned += 1;
         }
         let ended = tokio::select! {
-            ended = running.join_next() => ended,
+            // A signal must also count if no run is left.
+            biased;
             () = &mut interrupt, if !is_interrupted => {
                 is_interrupted = true;
                 tokio::spawn(exit_on_second_interrupt(series.first.outbox_dir.display().to_string()));
                 stops.retain(|stop| stop.send(INTERRUPTED.into()).is_ok());
                 continue;
             }
+            ended = running.join_next() => ended,
         };
         let Some(ended) = ended else { break };
         let (finished, run) = ended?;

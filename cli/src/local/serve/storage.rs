@@ -128,10 +128,11 @@ async fn serve(
     listener: Listener,
     may_replace: bool,
     with_parent: bool,
-    stop: impl Future<Output = ()>,
+    mut stop: impl Future<Output = ()> + Unpin,
 ) -> Result<()> {
     let started_at = Instant::now();
     let replica = Replica::start(config).context("cannot start the replica")?;
+    let mut is_leaving = false;
     let result = tokio::select! {
         served = serve_when_available(
             listener,
@@ -145,7 +146,8 @@ async fn serve(
         end = replica.stopped() => next_step(end, started_at.elapsed(), may_replace),
         // The replica keeps serving during its graceful shutdown.
         () = async {
-            stop.await;
+            (&mut stop).await;
+            is_leaving = true;
             // Hand the leadership of this replica's shards to other replicas, except with `--with-parent`. In
             // that case the whole cluster is stopping, so no other replica could take over.
             replica.leave(!with_parent, if with_parent { CLUSTER_SHUTDOWN_TIMEOUT } else { SHUTDOWN_TIMEOUT }).await;
@@ -157,6 +159,8 @@ async fn serve(
     }
     match result? {
         NextStep::Stop => Ok(()),
+        // The restarted process would not know about the signal.
+        _ if is_leaving || tokio::time::timeout(Duration::ZERO, stop).await.is_ok() => Ok(()),
         // Restart the whole process, so that no connection keeps using the stopped services.
         NextStep::Restart | NextStep::Replace => Err(restart()).context("cannot restart the process"),
     }
