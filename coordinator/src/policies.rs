@@ -81,7 +81,10 @@ pub struct Record {
     current_disk_run: Option<Run>,
     #[serde(default)]
     disk_runs: Vec<Run>,
-    /// The replicas' disks, as last measured.
+    /// The usage of the fullest disk, as last measured.
+    #[serde(skip)]
+    disk_used_percent: Option<u8>,
+    /// The replicas' disks, as last measured, without the data that a lagging replica will drop.
     #[serde(skip)]
     disks: Vec<DiskUsage>,
     /// Whether the disks have been above the threshold ever since the last disk run started.
@@ -164,6 +167,7 @@ impl Record {
         self.grace_seconds = grace_seconds;
         self.max_disk_percent = max_disk_percent;
         self.disks.clear();
+        self.disk_used_percent = None;
         self.is_out_of_recordings = false;
         true
     }
@@ -247,7 +251,8 @@ impl Record {
 
     /// Notes a measurement of the replicas' disks.
     pub fn observe_disks(&mut self, disks: &[DiskUsage]) {
-        self.disks = disks.into();
+        self.disk_used_percent = disk::used_percent(disks);
+        self.disks = disk::discount_stale_data(disks.into());
         let is_above = self.disk_excess().is_some();
         self.has_stayed_above &= is_above;
         self.is_out_of_recordings &= is_above;
@@ -388,7 +393,7 @@ impl Record {
         let mut details = PolicyDetails::new(self.view(now), self.grace_seconds, self.is_deletion_stopped);
         details.max_disk_percent = self.max_disk_percent;
         details.is_out_of_recordings = self.is_out_of_recordings;
-        details.disk_used_percent = self.max_disk_percent.and(disk::used_percent(&self.disks));
+        details.disk_used_percent = self.max_disk_percent.and(self.disk_used_percent);
         details.disk_runs = self.disk_runs.iter().chain(&self.current_disk_run).cloned().collect();
         details
     }

@@ -238,6 +238,16 @@ fn disk_runs_grow_only_while_the_disks_stay_above_the_threshold() {
 }
 
 #[test]
+fn lagging_replica_is_reported_as_the_fullest_but_starts_no_disk_run() {
+    let mut record = limiting_disks(0);
+    let disk =
+        |used_bytes| DiskUsage { used_bytes, total_bytes: 100, live_bytes: used_bytes, spare_bytes: 0 };
+    record.observe_disks(&[43, 89, 43].map(disk));
+    assert_eq!(record.details(0).disk_used_percent, Some(89));
+    assert_eq!(record.disk_excess(), None);
+}
+
+#[test]
 fn disk_run_after_a_failure_ends_at_the_target() {
     let mut record = limiting_disks(45);
     assert!(!record.has_freed_enough());

@@ -6,11 +6,9 @@
 use super::steps::StepBatch;
 use super::{ActiveStep, Policies};
 use crate::policies::Record;
-use crate::policies::disk::discount_stale_data;
 use crate::service::archive_state::probe_archive_state;
 use heddle_proto::archive::ArchiveStep;
 use heddle_proto::policy::RunResult;
-use heddle_store::wire::DiskUsage;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,14 +51,9 @@ impl Policies {
         }
     }
 
-    /// Returns the usage of the disks of the replicas that answer.
-    pub(super) async fn measure_disks(&self) -> Vec<DiskUsage> {
-        discount_stale_data(self.store.disk_usage().await)
-    }
-
     /// Gives a policy a new measurement, and returns the policy if it still exists.
     async fn observe_disks(&self, name: &str) -> Option<Record> {
-        let disks = self.measure_disks().await;
+        let disks = self.store.disk_usage().await;
         self.records.lock().get_mut(name).map(|record| {
             record.observe_disks(&disks);
             record.clone()

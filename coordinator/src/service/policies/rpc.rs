@@ -5,7 +5,7 @@
 
 use super::backup_location::check_backup_location;
 use super::{Policies, not_found, parse_record, unreadable};
-use crate::policies::disk::Excess;
+use crate::policies::disk::{Excess, discount_stale_data};
 use crate::policies::{POLICIES_MAX, Record};
 use crate::service::stored_notes::archive_settings;
 use heddle_coordinator_client::policies::{ASSUMED_POLICIES_KEY, IDEMPOTENCY_KEY};
@@ -147,7 +147,7 @@ impl Service for Policies {
         self.check_policy(&policy, &all).await?;
         all.push(assume(policy.policy.clone()));
         let excess = match policy.max_disk_percent {
-            Some(percent) => Excess::of(&self.measure_disks().await, percent, None),
+            Some(percent) => Excess::of(&discount_stale_data(self.store.disk_usage().await), percent, None),
             None => None,
         };
         let retentions = Vec::from_iter(all.iter().filter_map(Record::retention));
