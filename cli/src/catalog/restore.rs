@@ -24,6 +24,7 @@ use heddle_archive::verify::verify;
 use heddle_archive::{Archive, Bucket, Settings, entries, location, results, sweep};
 use heddle_link::clock::unix_ms;
 use heddle_node::archive::restore::{adopt, copy};
+use heddle_proto::archive::DAMAGED_NOTES;
 use heddle_proto::selector::Selector;
 use heddle_proto::trash::is_in_trash;
 use heddle_proto::view::{RestoreView, View};
@@ -202,6 +203,11 @@ pub async fn copy_from(cluster: &Cluster, url: &str, command: &Restore, format: 
             return Ok(EntryResult::Deleted);
         }
         let is_new = copy(catalog, &objects, history, entry).await?;
+        // The note describes the archived copy of a deleted recording, which the restored one does not use.
+        if is_new && let Err(error) = catalog.delete_note(&format!("{DAMAGED_NOTES}{}", name.recording)).await
+        {
+            warn(&format!("cannot clear archive_damage of {}: {error:#}", name.recording.short()));
+        }
         if !trash::contains(&cluster.store, name.recording).await? {
             return Ok(if is_new { EntryResult::Restored } else { EntryResult::Present });
         }

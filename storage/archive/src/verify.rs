@@ -14,8 +14,8 @@ use crate::{entries, holds, reuse};
 use anyhow::{Context, Result};
 use heddle_link::boxed;
 use heddle_link::clock::unix_ms;
-use heddle_proto::RecordingId;
 use heddle_proto::archive::{Archived, DAMAGED_NOTES, Damaged};
+use heddle_proto::{RecordingId, v1};
 use std::collections::HashSet;
 
 /// Reads everything that the archive has of a recording. Damaged parts are written again from the backups, from another
@@ -132,18 +132,20 @@ async fn check_and_repair(
             write(catalog, &Source { store, id, copies: &sources }, archive, &damage).await
         };
         let repaired = Box::pin(repair).await;
+        let mut advice = String::new();
         // The objects of an archive that another cluster has taken over are that cluster's concern.
         if repaired.is_err()
             && let Some(reason) = certain_fault
             && archive.check_ours().await.is_ok()
         {
+            advice.extend(advise_older_copy(backups, id, &row).await);
             let note = Damaged { recording: id, at_unix_ms: unix_ms(), reason };
             if let Err(error) = catalog.set_note(&format!("{DAMAGED_NOTES}{id}"), &note).await {
                 tracing::warn!(recording = %id, "cannot record that the archived copy is damaged: {error:#}");
             }
         }
         (done, _) = repaired.with_context(|| match faults.first() {
-            Some(fault) => format!("it is damaged in the archive ({fault}) and cannot be repaired"),
+            Some(fault) => format!("it is damaged in the archive ({fault}) and cannot be repaired{advice}"),
             None => "cannot write a new archive entry for the recording".into(),
         })?;
         for fault in warnings {
@@ -154,6 +156,23 @@ async fn check_and_repair(
         tracing::warn!(recording = %id, "cannot record that the archived copy is intact: {error:#}");
     }
     Ok(Archived { moved_bytes: bytes, mended: faults.len() as u64, ..done })
+}
+
+/// Explains how to return to a backup's copy of a recording, if one is complete except for later snapshots.
+async fn advise_older_copy(backups: &[Archive], id: RecordingId, row: &v1::RecordingRow) -> Option<String> {
+    let is_older =
+        |entry: &Entry| entry.events == row.committed_events && entry.snapshots.len() < row.snapshots.len();
+    for backup in backups {
+        let Ok(history) = History::read(&backup.bucket, id).await else { continue };
+        if history.current().is_some_and(|(_, entry)| is_older(entry)) {
+            let url = &backup.settings.url;
+            return Some(format!(
+                " (a backup has it without its newer snapshots; to return to that copy, note the labels, delete the \
+                 recording, and run `heddle restore {url} -l id={id} --include-deleted`)"
+            ));
+        }
+    }
+    None
 }
 
 /// Returns all readable entries of a recording in these archives, newest first within each.

@@ -170,6 +170,15 @@ async fn lost_archive_is_repaired_from_a_backup_that_lacks_a_new_snapshot() {
     for folder in ["recordings", "data"] {
         std::fs::remove_dir_all(site.folder(folder)).unwrap();
     }
-    assert!(site.p.heddle(&["archive", "verify", "loom"]).await.expect(1).out.contains("cannot be repaired"));
+    let failure = site.p.heddle(&["archive", "verify", "loom"]).await.expect(1).out;
+    assert!(failure.contains("cannot be repaired"), "{failure}");
+
+    // The advice leads back to the backup's copy, which is not marked as damaged.
+    let (_, advice) = failure.split_once("delete the recording, and run `heddle ").expect(&failure);
+    site.run("get recordings -l archive_damage").await;
+    site.run("delete recording loom").await;
+    site.run(advice.split_once('`').unwrap().0).await;
+    site.run("replay loom").await;
+    site.p.heddle(&["get", "recordings", "-l", "archive_damage"]).await.expect(4);
     site.p.cluster.stop().await;
 }
