@@ -36,6 +36,9 @@ const QUEUE_PER_GROUP: usize = 8;
 const BATCH_BYTES: usize = 1 << 20;
 /// The delay before reconnecting a broken stream.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+/// The time for which one of a peer's several addresses may ignore a greeting. The bulk stream would otherwise wait for
+/// minutes at a frozen process.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(6);
 /// The delay before reconnecting to a peer whose release is too old for the cluster.
 const OLD_PEER_DELAY: Duration = Duration::from_secs(10);
 /// The delay before greeting a replica of another cluster again.
@@ -208,11 +211,17 @@ async fn send_to(
             Err(error) => tracing::error!(peer, "cannot connect to the peer: {error}"),
         }
     }
+    let timeout = if channels.len() > 1 { GREETING_TIMEOUT } else { Duration::MAX };
     let mut at = 0;
     let mut disregarded = None;
     while !channels.is_empty() && !messages.is_closed() {
         let (address, channel) = &channels[at % channels.len()];
-        match exchange(&context, (peer, address), channel.clone(), &mut messages).await {
+        let greeted = tokio::time::timeout(timeout, greet(&context, peer, channel.clone())).await;
+        let ended = match greeted.unwrap_or(Err(Ended::Unavailable)) {
+            Ok(level) => exchange(&context, (peer, address), level, channel.clone(), &mut messages).await,
+            Err(ended) => ended,
+        };
+        match ended {
             Ended::Done => return,
             Ended::Refused(why) => return context.replica.send(Input::Refused(why)),
             Ended::Unavailable => at += 1,
@@ -300,17 +309,15 @@ async fn greet(context: &SendContext, peer: u64, channel: Channel) -> Result<u32
     }
 }
 
+/// Sends messages to a peer that has accepted the greeting and has the feature level `level`.
 async fn exchange(
     context: &SendContext,
     (peer, peer_address): (u64, &str),
+    level: u32,
     channel: Channel,
     messages: &mut mpsc::Receiver<(u32, Envelope)>,
 ) -> Ended {
     let Identity { cluster, me, known, run: life, .. } = &context.identity;
-    let level = match greet(context, peer, channel.clone()).await {
-        Ok(level) => level,
-        Err(ended) => return ended,
-    };
     context.replica.send(Input::PeerLevel(peer, level));
     let is_old = level == 0;
     context.addresses.record_reached(peer, peer_address);

@@ -210,6 +210,22 @@ async fn moved_replica_is_found_and_removed_replica_exits() {
         .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn moved_replica_gets_entries_although_its_old_address_never_answers() {
+    let mut stores = Stores::new(3);
+    store(&stores.client(), "a", 100).await;
+    stores.stop(3).await;
+    // Replica 3 misses this write, so it cannot lead before it has received entries.
+    let missed = store(&stores.client(), "b", 100).await;
+    let _frozen = std::net::TcpListener::bind(("127.0.0.1", stores.ports[2])).unwrap();
+    stores.ports[2] = free_port();
+    stores.kill(1);
+    stores.start(3, &[]);
+    // This is half of the time in which the bulk stream's pings reveal a frozen peer.
+    let client = stores.client().with_retry_timeout(Duration::from_secs(60));
+    assert_eq!(client.get(missed).await.unwrap().committed_events, 100);
+}
+
 /// The catalog is derived from the journal, so a replica can rebuild it.
 #[tokio::test(flavor = "multi_thread")]
 async fn bit_flip_in_the_catalog_loses_no_data() {
