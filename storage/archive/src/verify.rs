@@ -158,13 +158,16 @@ async fn check_and_repair(
     Ok(Archived { moved_bytes: bytes, mended: faults.len() as u64, ..done })
 }
 
-/// Explains how to return to a backup's copy of a recording, if one is complete except for later snapshots.
+/// Explains how to return to a backup's copy of a recording, if one is intact and complete except for later snapshots.
 async fn advise_older_copy(backups: &[Archive], id: RecordingId, row: &v1::RecordingRow) -> Option<String> {
     let is_older =
         |entry: &Entry| entry.events == row.committed_events && entry.snapshots.len() < row.snapshots.len();
     for backup in backups {
         let Ok(history) = History::read(&backup.bucket, id).await else { continue };
-        if history.current().is_some_and(|(_, entry)| is_older(entry)) {
+        if let Some((_, entry)) = history.current()
+            && is_older(entry)
+            && Objects::new(backup.bucket.clone()).check(entry).await.is_ok()
+        {
             let url = &backup.settings.url;
             return Some(format!(
                 " (a backup has it without its newer snapshots; to return to that copy, note the labels, delete the \

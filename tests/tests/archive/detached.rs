@@ -173,6 +173,14 @@ async fn lost_archive_is_repaired_from_a_backup_that_lacks_a_new_snapshot() {
     let failure = site.p.heddle(&["archive", "verify", "loom"]).await.expect(1).out;
     assert!(failure.contains("cannot be repaired"), "{failure}");
 
+    // A backup that has lost its data is no reason to delete the recording.
+    let data = site.path("backup/data");
+    let moved = site.path("moved");
+    std::fs::rename(&data, &moved).unwrap();
+    let without_advice = site.p.heddle(&["archive", "verify", "loom"]).await.expect(1).out;
+    assert!(!without_advice.contains("delete the recording"), "{without_advice}");
+    std::fs::rename(&moved, &data).unwrap();
+
     // The advice leads back to the backup's copy, which is not marked as damaged.
     let (_, advice) = failure.split_once("delete the recording, and run `heddle ").expect(&failure);
     site.run("get recordings -l archive_damage").await;
