@@ -4,10 +4,12 @@
 //! the value `a team=b`. A term is therefore questioned only if no resource has its key or its value.
 
 mod diagnosis;
+mod sample;
 mod spelling;
 mod syntax;
 
 pub use diagnosis::{Diagnosis, Problem, Severity, is_beyond_doubt};
+pub use sample::Sample;
 
 use heddle_proto::run::RunOutcome;
 use heddle_proto::view::{

@@ -1,7 +1,8 @@
 //! Warns if a change of policies or labels makes the policies delete recordings sooner.
 
-use crate::catalog::listing::{all_views, recording_views};
+use crate::catalog::listing::recording_views;
 use crate::catalog::recordings::Recording;
+use crate::catalog::scan::{Found, Scan};
 use crate::cluster::Cluster;
 use crate::exit::is_denied;
 use crate::output::units::duration;
@@ -12,7 +13,7 @@ use heddle_proto::policy::Policy;
 use heddle_proto::policy::expiry::{Lifetime, Retention, lifetime, needs_replay_results, shortened_lifetime};
 use heddle_proto::v1;
 use heddle_proto::view::{PolicyDetails, RecordingView};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 /// The maximum number of recordings that a warning names, except in a dry run.
@@ -28,12 +29,9 @@ pub async fn retentions(cluster: &Cluster) -> Result<Vec<Retention>> {
     }
 }
 
-/// Returns the views of all recordings, or none if there are no rules.
-pub async fn all_views_for(cluster: &Cluster, rules: &[Retention]) -> Result<Vec<RecordingView>> {
-    if rules.is_empty() {
-        return Ok(vec![]);
-    }
-    all_views(cluster, needs_replay_results(rules)).await
+/// Starts a scan of all recordings, with the fields that `rules` need.
+pub async fn scan_for<'a>(cluster: &'a Cluster, rules: &[Retention]) -> Result<Scan<'a>> {
+    Scan::all(cluster, needs_replay_results(rules)).await
 }
 
 /// Warns about the effect of deleting the policies called `deleted` and setting the policies `set`.
@@ -54,10 +52,10 @@ pub async fn warn_about_policies(
     if after == before || after.is_empty() {
         return Ok(());
     }
-    let views = all_views_for(cluster, &[&before[..], &after].concat()).await?;
+    let mut scan = scan_for(cluster, &[&before[..], &after].concat()).await?;
     let now = cluster.store.unix_ms().await?;
-    let mut exposed = Exposed::default();
-    for view in &views {
+    let mut exposed = Exposed::new(is_dry_run);
+    while let Some(Found { view, .. }) = &scan.next().await? {
         let is_stopped =
             |rules: &[Retention]| rules.iter().any(|rule| rule.was_stopped() && rule.selects(view, now));
         let old = lifetime(&before, view, now).filter(|_| !is_stopped(&before) || is_stopped(&after));
@@ -68,7 +66,7 @@ pub async fn warn_about_policies(
             exposed.add(view, new, true, now);
         }
     }
-    exposed.warn(is_dry_run);
+    exposed.warn();
     Ok(())
 }
 
@@ -87,8 +85,8 @@ pub async fn warn_about_labels(
         let policies = policies.context("the coordinator does not answer")??;
         let views = recording_views(cluster, recordings, needs_replay_results(&policies)).await?;
         let now = cluster.store.unix_ms().await?;
-        let mut exposed = Exposed::default();
-        for view in &views {
+        let mut exposed = Exposed::new(is_dry_run);
+        for view in views.iter().rev() {
             let mut after = view.clone();
             if let Some(change) = change {
                 after.labels.retain(|key, _| !change.remove.contains(key));
@@ -98,7 +96,7 @@ pub async fn warn_about_labels(
                 exposed.add(view, new, lifetime(&policies, &after, now) == Some(new), now);
             }
         }
-        exposed.warn(is_dry_run);
+        exposed.warn();
         anyhow::Ok(())
     };
     if let Err(error) = check.await
@@ -119,31 +117,50 @@ enum End {
     AtOnce,
 }
 
-/// The names of the recordings whose lifetimes a change shortens.
+/// The recordings whose lifetimes a change shortens.
+struct Exposed<'a> {
+    groups: BTreeMap<(End, Lifetime<'a>), Group>,
+    is_dry_run: bool,
+}
+
+/// The recordings that one warning is about.
 #[derive(Default)]
-struct Exposed<'a>(BTreeMap<(End, Lifetime<'a>), Vec<&'a str>>);
+struct Group {
+    count: usize,
+    /// The names that the warning lists.
+    names: VecDeque<String>,
+}
 
 impl<'a> Exposed<'a> {
-    fn add(&mut self, view: &'a RecordingView, lifetime: Lifetime<'a>, is_certain: bool, now: u64) {
+    fn new(is_dry_run: bool) -> Self {
+        Exposed { groups: BTreeMap::new(), is_dry_run }
+    }
+
+    /// Adds a recording, which the warning lists before those that were added earlier.
+    fn add(&mut self, view: &RecordingView, lifetime: Lifetime<'a>, is_certain: bool, now: u64) {
         let end = match (is_certain, lifetime.is_over(view, now)) {
             (false, _) => End::Possible,
             (true, false) => End::Later,
             (true, true) => End::AtOnce,
         };
-        self.0.entry((end, lifetime)).or_default().push(&view.name);
+        let group = self.groups.entry((end, lifetime)).or_default();
+        group.count += 1;
+        group.names.push_front(view.name.clone());
+        if !self.is_dry_run {
+            group.names.truncate(NAMED_MAX);
+        }
     }
 
-    fn warn(&self, is_dry_run: bool) {
-        for ((end, lifetime), names) in &self.0 {
+    fn warn(&self) {
+        for ((end, lifetime), Group { count, names }) in &self.groups {
             let policy = plain(lifetime.policy);
             let age = duration(lifetime.seconds);
-            let named = if is_dry_run { names.len() } else { names.len().min(NAMED_MAX) };
-            let mut list = Vec::from_iter(names[..named].iter().map(|name| plain(name))).join(", ");
-            if named < names.len() {
-                list += &format!(" and {} more", names.len() - named);
+            let mut list = Vec::from_iter(names.iter().map(|name| plain(name))).join(", ");
+            if names.len() < *count {
+                list += &format!(" and {} more", count - names.len());
             }
-            let count = counted(names.len(), "recording");
-            let will = if is_dry_run { "would" } else { "will" };
+            let count = counted(*count, "recording");
+            let will = if self.is_dry_run { "would" } else { "will" };
             let text = match end {
                 End::Possible => format!("{count} may expire at the age of {age}"),
                 End::Later => format!("{count} {will} expire at the age of {age}"),

@@ -2,36 +2,29 @@
 //! share these functions.
 
 use crate::catalog::archive::{self, readable_error};
+use crate::catalog::replay_results::ReplayResults;
+use crate::catalog::scan::Scan;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, USAGE, coded, is_denied, server_error};
 use crate::output::{self, counted};
 use anyhow::Result;
 use heddle_archive::format::is_current;
-use heddle_coordinator_client::candidates::Candidates;
 use heddle_coordinator_client::recordings::{Listing, Unreadable};
 use heddle_coordinator_client::{Error as ClientError, Recording};
 use heddle_link::clock::unix_ms;
-use heddle_proto::archive::{BYTES_NOTE, DAMAGED_NOTES, Damaged};
-use heddle_proto::report::LastReplay;
+use heddle_proto::archive::{BYTES_NOTE, DAMAGED_NOTES};
 use heddle_proto::selector::Selector;
-use heddle_proto::verification::VerificationNote;
 use heddle_proto::view::{
     ArchiveView, BatchView, JobView, NodeView, RecordingView, ReplicaView, ShardView, View,
 };
-use heddle_proto::wire::{ReplicaRole, notes};
+use heddle_proto::wire::ReplicaRole;
 use heddle_proto::{RecordingId, v1};
 use heddle_store::wire::{SEARCH_MAX, TrashScope};
 use heddle_store::{StoreClient, replica_id};
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
-
-/// The maximum number of recordings to look up one by one. For more recordings, one request fetches all of them.
-const LOOKUPS_MAX: usize = 32;
-/// The same limit if the notes of all recordings need more than one request.
-const LOOKUPS_IN_LARGE_CLUSTER_MAX: usize = 4096;
 
 /// How long a listing waits for replay results that it can do without, in case the coordinator hangs.
 const OPTIONAL_RESULTS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -121,7 +114,7 @@ pub async fn recording_views(
 ) -> Result<Vec<RecordingView>> {
     let mut views: Vec<RecordingView> = recordings.iter().map(recording_view).collect();
     if with_results {
-        add_replay_results(cluster, &mut views).await?;
+        ReplayResults::new(cluster).add_to(&mut views).await?;
     }
     Ok(views)
 }
@@ -144,17 +137,22 @@ pub async fn recordings(
             stored_recordings(&cluster.store, request).await?.iter().map(recording_view).collect()
         }
         None => {
-            // The older recordings matter only if this process sorts them, or cannot yet tell which ones match.
-            let limit = limit.filter(|_| sort.is_none() && !needs_results);
-            let (views, unreadable) =
-                candidates(&cluster.store, selector, unix_ms(), limit, recording_view).await?;
-            warn_about_skipped(views.len(), unreadable)?;
+            let selector = selector.cloned().unwrap_or_default();
+            // A sort must see the other recordings too, to tell an unknown key from one that no match has.
+            let scan = match sort {
+                Some(_) => Scan::candidates(cluster, &selector, unix_ms()).await?,
+                None => Scan::matches(cluster, &selector, unix_ms(), limit).await?,
+            };
+            let views = scan.collect(|found| found.view).await?;
+            if sort.is_none() && needs_results {
+                return Ok(views);
+            }
             views
         }
     };
     if needs_results || wants_results || sort.is_some() {
         let patience = if needs_results { Duration::MAX } else { OPTIONAL_RESULTS_TIMEOUT };
-        let added = tokio::time::timeout(patience, add_replay_results(cluster, &mut views)).await;
+        let added = tokio::time::timeout(patience, ReplayResults::new(cluster).add_to(&mut views)).await;
         match added.unwrap_or(Ok(())) {
             Err(error) if needs_results => return Err(error),
             Err(error) if is_denied(&error) => {
@@ -165,98 +163,6 @@ pub async fn recordings(
         }
     }
     Ok(views)
-}
-
-/// Returns the views of all readable recordings, oldest first, and fetches their replay results if `with_results` is true.
-pub async fn all_views(cluster: &Cluster, with_results: bool) -> Result<Vec<RecordingView>> {
-    let (mut views, _) = candidates(&cluster.store, None, 0, None, recording_view).await?;
-    if with_results {
-        add_replay_results(cluster, &mut views).await?;
-    }
-    Ok(views)
-}
-
-/// Returns the result of `keep` for the recordings that may match a selector, oldest first, and the unreadable ones. With
-/// a limit, stops once that many match.
-pub(super) async fn candidates<T>(
-    store: &StoreClient,
-    selector: Option<&Selector>,
-    now_unix_ms: u64,
-    limit: Option<u32>,
-    keep: impl Fn(&Recording) -> T,
-) -> Result<(Vec<T>, Vec<Unreadable>)> {
-    let selector = selector.cloned().unwrap_or_default();
-    let is_exact = selector.is_of_labels(&RecordingView::FIELDS);
-    let search = v1::SearchRequest { limit: limit.filter(|_| is_exact).unwrap_or(0), ..Default::default() };
-    let mut pages = Candidates::search(store, &selector, search, TrashScope::Excluded, now_unix_ms).await?;
-    let mut kept = vec![];
-    let mut unreadable = vec![];
-    let mut missing = limit.map_or(usize::MAX, |limit| limit.max(1) as usize);
-    while missing > 0
-        && let Some(listing) = pages.next_page().await?
-    {
-        unreadable.extend(listing.unreadable);
-        for recording in listing.recordings.iter().rev() {
-            if missing > 0 {
-                missing -=
-                    usize::from(limit.is_some() && recording_view(recording).matches(&selector, now_unix_ms));
-                kept.push(keep(recording));
-            }
-        }
-    }
-    kept.reverse();
-    Ok((kept, unreadable))
-}
-
-/// Adds each recording's most recent replay, most recent matching replay, verification and damage to its view.
-async fn add_replay_results(cluster: &Cluster, views: &mut [RecordingView]) -> Result<()> {
-    let (replays, matches, verifications, damage) = tokio::join!(
-        recording_notes::<LastReplay>(cluster, notes::LAST_REPLAY, views),
-        recording_notes::<LastReplay>(cluster, notes::LAST_MATCH, views),
-        recording_notes::<VerificationNote>(cluster, notes::VERIFIED, views),
-        recording_notes::<Damaged>(cluster, DAMAGED_NOTES, views),
-    );
-    let replays = replays?;
-    let matches = matches?;
-    // A coordinator of release 0.5.0 has no such notes, and denies unknown prefixes to a label-scoped user.
-    let verifications = empty_if_denied(verifications)?;
-    let damage = empty_if_denied(damage)?;
-    for view in views {
-        let id = &view.id.clone();
-        view.set_replay_results(replays.get(id), matches.get(id), verifications.get(id));
-        view.archive_damage = damage.get(id).map(|note| note.reason.clone());
-    }
-    Ok(())
-}
-
-fn empty_if_denied<T: Default>(result: Result<T>) -> Result<T> {
-    result.or_else(|error| if is_denied(&error) { Ok(T::default()) } else { Err(error) })
-}
-
-/// Reads the replay results that the coordinator stores under the key prefix `prefix`. Returns the results
-/// for the recordings in `views`, and may also return results for other recordings.
-async fn recording_notes<T: DeserializeOwned>(
-    cluster: &Cluster,
-    prefix: &str,
-    views: &[RecordingView],
-) -> Result<HashMap<RecordingId, T>> {
-    let catalog = cluster.catalog();
-    let mut notes = vec![];
-    // In a large cluster, looking more recordings up is still faster than reading all notes.
-    let is_all = views.len() > LOOKUPS_IN_LARGE_CLUSTER_MAX
-        || views.len() > LOOKUPS_MAX && !catalog.has_many_notes(prefix).await.map_err(readable_error)?;
-    let prefixes = if is_all {
-        vec![prefix.into()]
-    } else {
-        Vec::from_iter(views.iter().map(|view| format!("{prefix}{}", view.id)))
-    };
-    for prefix in prefixes {
-        notes.extend(catalog.notes(&prefix).await.map_err(readable_error)?);
-    }
-    let parse = |note: &v1::NoteRequest| {
-        Some((note.key.strip_prefix(prefix)?.parse().ok()?, serde_json::from_slice(&note.value).ok()?))
-    };
-    Ok(notes.iter().filter_map(parse).collect())
 }
 
 /// Returns the job called `name` or, if there is none, the finished jobs of the batch called `name`. Without a name,

@@ -1,9 +1,8 @@
 //! Resolves the recording names, selectors and labels on a command line.
 
 use crate::args::Format;
-use crate::catalog::listing::{
-    Query, candidates, recording_view, recording_views, warn_about_skipped, warn_about_unreadable,
-};
+use crate::catalog::listing::{recording_view, warn_about_unreadable};
+use crate::catalog::scan::{Found, Scan};
 use crate::catalog::selection::{self, Purpose};
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, USAGE, coded, exit_code};
@@ -16,7 +15,6 @@ use heddle_proto::policy::expiry::{is_misspelled_hold, labels_needed_to_delete};
 use heddle_proto::run::RunOutcome;
 use heddle_proto::selector::Selector;
 use heddle_proto::v1;
-use heddle_proto::view::{RecordingView, View};
 use heddle_proto::wire::RecordingState;
 use heddle_store::StoreClient;
 use heddle_store::wire::TrashScope;
@@ -56,14 +54,10 @@ pub(crate) async fn selected_for(
     purpose: Purpose,
 ) -> Result<Vec<Recording>> {
     let now = purpose.unix_ms(cluster).await?;
-    let (mut list, unreadable) =
-        candidates(&cluster.store, Some(selector), now, None, Recording::clone).await?;
-    warn_about_skipped(list.len(), unreadable)?;
-    let views = recording_views(cluster, &list, RecordingView::needs_replay_results(selector)).await?;
-    selection::check(cluster, &Query { selector: Some(selector), ..Query::default() }, &views, purpose)
-        .await?;
-    let mut views = views.iter();
-    list.retain(|_| views.next().is_some_and(|view| view.matches(selector, now)));
+    let scan = Scan::matches(cluster, selector, now, None).await?;
+    let (mut list, views): (Vec<_>, Vec<_>) =
+        scan.collect(|found| (found.recording, found.view)).await?.into_iter().unzip();
+    selection::check(cluster, selector, &views, purpose).await?;
     if matches!(purpose, Purpose::Delete | Purpose::Retention { deletes: true }) {
         require_labels(selector, &mut list);
     }
@@ -82,24 +76,47 @@ pub(crate) async fn selected_for(
     Ok(list)
 }
 
+/// Checks a policy's selector as [`selected_for`] does, without holding the recordings that it selects.
+pub(crate) async fn check_for_policy(cluster: &Cluster, selector: &Selector, deletes: bool) -> Result<()> {
+    let purpose = Purpose::Retention { deletes };
+    let now = purpose.unix_ms(cluster).await?;
+    let needed = if deletes { labels_needed_to_delete(selector) } else { vec![] };
+    let mut unlabelled = vec![0; needed.len()];
+    let mut newest = None;
+    let visit = |Found { view, .. }| {
+        if let Some(at) = needed.iter().position(|key| !view.labels.contains_key(*key)) {
+            unlabelled[at] += 1;
+        }
+        newest.get_or_insert(view);
+    };
+    Scan::matches(cluster, selector, now, None).await?.for_each(visit).await?;
+    selection::check(cluster, selector, newest.as_slice(), purpose).await?;
+    for (key, count) in needed.into_iter().zip(unlabelled) {
+        report_unlabelled(key, count);
+    }
+    Ok(())
+}
+
 /// Removes the recordings that a term such as `verified=yes` selects by the built-in field instead of by a label.
 /// Earlier releases had no such field, so a script that deletes by that label must not start to delete other recordings.
 pub(crate) fn require_labels(selector: &Selector, list: &mut Vec<Recording>) {
     for key in labels_needed_to_delete(selector) {
-        let rule = match key {
-            RunOutcome::FIELD => {
-                format!("only in negative terms; to delete by it, write {}", RunOutcome::LABEL)
-            }
-            _ => format!("only for {key}=unreplayable and in negative terms"),
-        };
         let matched = list.len();
         list.retain(|recording| recording.manifest.labels.contains_key(key));
-        if list.len() < matched {
-            eprintln!(
-                "heddle: skipping {} without the label {key}; a command that deletes uses the built-in field {rule}",
-                counted(matched - list.len(), "recording")
-            );
-        }
+        report_unlabelled(key, matched - list.len());
+    }
+}
+
+fn report_unlabelled(key: &str, count: usize) {
+    let rule = match key {
+        RunOutcome::FIELD => format!("only in negative terms; to delete by it, write {}", RunOutcome::LABEL),
+        _ => format!("only for {key}=unreplayable and in negative terms"),
+    };
+    if count > 0 {
+        eprintln!(
+            "heddle: skipping {} without the label {key}; a command that deletes uses the built-in field {rule}",
+            counted(count, "recording")
+        );
     }
 }
 

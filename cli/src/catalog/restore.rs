@@ -29,6 +29,7 @@ use heddle_proto::selector::Selector;
 use heddle_proto::trash::is_in_trash;
 use heddle_proto::view::{RestoreView, View};
 use heddle_proto::{RecordingId, v1};
+use heddle_store::wire::TrashScope;
 use std::collections::HashMap;
 
 /// The outcome of restoring one recording.
@@ -94,6 +95,14 @@ impl Counts {
     }
 }
 
+/// Removes the damage note of a restored recording, if it describes an archived copy that the recording no longer has.
+async fn clear_stale_damage(cluster: &Cluster, id: RecordingId) -> Result<()> {
+    if cluster.store.get(id).await?.archived.is_none() {
+        cluster.catalog().delete_note(&format!("{DAMAGED_NOTES}{id}")).await?;
+    }
+    Ok(())
+}
+
 /// Opens a location that must hold an archive or a backup.
 async fn open_source(url: &str) -> Result<Bucket> {
     let bucket = Bucket::open(url).map_err(|error| coded(USAGE, format!("{error:#}")))?;
@@ -113,11 +122,14 @@ pub async fn take_over(cluster: &Cluster, url: &str, takes_back: bool) -> Result
     // Maps each recording in the store to the generation of its archive entry, or to `None` if it is not
     // archived or must be restored again.
     let mut known = HashMap::new();
-    for row in catalog.store.list_with_trash().await? {
-        known.insert(
-            RecordingId::from_slice(&row.recording)?,
-            row.archived.filter(|_| !is_incomplete(&row.manifest)).map(|archived| archived.generation),
-        );
+    let mut pages = catalog.store.pages_by_id(Default::default(), TrashScope::Included);
+    while let Some(rows) = pages.next_page().await? {
+        for row in rows {
+            known.insert(
+                RecordingId::from_slice(&row.recording)?,
+                row.archived.filter(|_| !is_incomplete(&row.manifest)).map(|archived| archived.generation),
+            );
+        }
     }
     let mut names = entries::newest(&archive.bucket).await?;
     let log = DeletionLog::read(&archive.bucket).await?;
@@ -203,9 +215,7 @@ pub async fn copy_from(cluster: &Cluster, url: &str, command: &Restore, format: 
             return Ok(EntryResult::Deleted);
         }
         let is_new = copy(catalog, &objects, history, entry).await?;
-        // The note describes the archived copy of a deleted recording, which the restored one does not use.
-        if is_new && let Err(error) = catalog.delete_note(&format!("{DAMAGED_NOTES}{}", name.recording)).await
-        {
+        if is_new && let Err(error) = clear_stale_damage(cluster, name.recording).await {
             warn(&format!("cannot clear archive_damage of {}: {error:#}", name.recording.short()));
         }
         if !trash::contains(&cluster.store, name.recording).await? {

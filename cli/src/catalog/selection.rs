@@ -3,13 +3,13 @@
 #[cfg(test)]
 mod tests;
 
-use crate::catalog::listing::{self, Query};
+use crate::catalog::scan::Scan;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, USAGE, coded};
 use crate::output::{self, plain, quoted};
 use anyhow::Result;
 pub use heddle_coordinator::selection::Selectable;
-use heddle_coordinator::selection::{Diagnosis, Severity, is_beyond_doubt};
+use heddle_coordinator::selection::{Diagnosis, Sample, Severity, is_beyond_doubt};
 use heddle_link::clock::unix_ms;
 use heddle_proto::selector::Selector;
 use heddle_proto::view::{
@@ -19,22 +19,29 @@ use heddle_proto::view::{
 
 /// A type of resource that a command lists.
 pub trait Listed: Selectable {
-    /// Returns all resources, or `None` if the listing for `query` already has all of them.
-    async fn fetch_unfiltered(_cluster: &Cluster, _query: &Query<'_>) -> Result<Option<Vec<Self>>> {
+    /// Returns the resources that the diagnosis of `selector` needs, or `None` if a listing always has all resources.
+    async fn fetch_sample(_cluster: &Cluster, _selector: &Selector) -> Result<Option<Vec<Self>>> {
         Ok(None)
     }
 }
 
 impl Listed for RecordingView {
-    async fn fetch_unfiltered(cluster: &Cluster, query: &Query<'_>) -> Result<Option<Vec<Self>>> {
-        // The store filters a listing by the name and by some of the selector's terms, and a limit ends it early.
-        let is_indexed = |selector: &Selector| !selector.labels(&[]).is_empty() || selector.is_about("age");
-        if query.name.is_none() && query.limit.is_none() && !query.selector.is_some_and(is_indexed) {
-            return Ok(None);
+    async fn fetch_sample(cluster: &Cluster, selector: &Selector) -> Result<Option<Vec<Self>>> {
+        let with_results = RecordingView::needs_replay_results(selector);
+        let mut sample = Sample::new(selector, unix_ms());
+        let mut scan = Scan::all(cluster, with_results).await?;
+        while !sample.is_sufficient()
+            && let Some(found) = scan.next().await?
+        {
+            sample.add(&found.view);
         }
-        listing::all_views(cluster, query.selector.is_some_and(RecordingView::needs_replay_results))
-            .await
-            .map(Some)
+        if sample.lacks_suggestions() {
+            scan = Scan::all(cluster, with_results).await?;
+            while let Some(found) = scan.next().await? {
+                sample.add_if_similar(&found.view);
+            }
+        }
+        Ok(Some(sample.into_views()))
     }
 }
 
@@ -69,21 +76,20 @@ impl Purpose {
     }
 }
 
-/// Checks the selector of `query`, if it has one. `listed` is what the cluster returned for the query.
+/// Checks a selector against the cluster's resources. `listed` is what the cluster returned for it.
 ///
 /// Prints a warning for each doubtful term. Fails if the selector is malformed or matches nothing.
 pub async fn check<V: Listed>(
     cluster: &Cluster,
-    query: &Query<'_>,
+    selector: &Selector,
     listed: &[V],
     purpose: Purpose,
 ) -> Result<()> {
-    let Some(selector) = query.selector else { return Ok(()) };
     if is_beyond_doubt(selector, listed, unix_ms()) {
         return Ok(());
     }
-    let all = V::fetch_unfiltered(cluster, query).await?;
-    check_against(selector, all.as_deref().unwrap_or(listed), V::NOUN, purpose)
+    let sample = V::fetch_sample(cluster, selector).await?;
+    check_against(selector, sample.as_deref().unwrap_or(listed), V::NOUN, purpose)
 }
 
 /// Like [`check`], for a caller that has all resources. `noun` names one of them in the error for no match.

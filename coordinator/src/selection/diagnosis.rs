@@ -1,5 +1,6 @@
 //! Finds the terms of a selector that are mistaken or that match nothing.
 
+use super::syntax::is_quoted;
 use super::{Selectable, spelling, syntax};
 use heddle_proto::finding::shell_quote as quoted;
 use heddle_proto::run::RunOutcome;
@@ -9,7 +10,7 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 
 /// The maximum number of existing values that a message lists.
-const LISTED_VALUES_MAX: usize = 6;
+pub(super) const LISTED_VALUES_MAX: usize = 6;
 
 /// How certain it is that a term does not mean what the user intended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,11 +85,7 @@ struct Resources<'a, V> {
 
 impl<'a, V: Selectable> Resources<'a, V> {
     fn new(views: &'a [V], now_unix_ms: u64) -> Self {
-        // The fields are those that the view serializes, and the derived ones such as `age`.
-        let mut fields: BTreeSet<String> = RecordingView::FIELDS.iter().map(ToString::to_string).collect();
-        if let Some(Ok(Value::Object(view))) = views.last().map(serde_json::to_value) {
-            fields.extend(view.into_iter().map(|(key, _)| key));
-        }
+        let mut fields = possible_fields(views.last());
         fields.retain(|key| {
             V::is_optional_field(key) || views.iter().any(|view| view.value_of(key, now_unix_ms).is_some())
         });
@@ -139,7 +136,6 @@ impl<'a, V: Selectable> Resources<'a, V> {
     /// Looks for stray quotes and missing commas in a term whose key or `absent` values no resource has.
     fn find_malformed(&self, term: &Term, absent: &[&str], existing: &BTreeSet<String>) -> Option<String> {
         let source = syntax::source(term);
-        let is_quoted = |text: &str| text.starts_with(syntax::is_quote) || text.ends_with(syntax::is_quote);
         let has_quoted_value =
             absent.iter().any(|value| is_quoted(value)) && !existing.iter().any(|value| is_quoted(value));
         if has_quoted_value || (existing.is_empty() && is_quoted(term.key())) {
@@ -241,6 +237,17 @@ impl<'a, V: Selectable> Resources<'a, V> {
         let culprit = join(&rest[..rest.len().min(1)]);
         format!("{culprit}: no {} that matches {} also matches this term", V::NOUN, join(before))
     }
+}
+
+/// Returns the names of the fields that `view` serializes, and of the derived ones such as `age`.
+pub(super) fn possible_fields<V: Selectable>(view: Option<&V>) -> BTreeSet<String> {
+    // A recording serializes the fields of its replay results only if they are set.
+    let known = RecordingView::FIELDS.iter().chain(&RecordingView::RESULT_FIELDS);
+    let mut fields: BTreeSet<String> = known.map(ToString::to_string).collect();
+    if let Some(Ok(Value::Object(view))) = view.map(serde_json::to_value) {
+        fields.extend(view.into_iter().map(|(key, _)| key));
+    }
+    fields
 }
 
 /// Returns an `in` or `notin` term with the key of `term`, quoted for a shell.

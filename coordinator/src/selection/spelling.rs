@@ -5,16 +5,22 @@
 const TYPO_CHARS_MIN: usize = 4;
 /// The minimum Jaro-Winkler similarity of a suggestion.
 const SIMILARITY_MIN: f64 = 0.85;
+/// The similarity of a typo, which exceeds every Jaro-Winkler similarity.
+pub const CERTAIN: f64 = 2.0;
 
 /// Returns the candidate that is most similar to `word`, if any is similar enough to suggest.
 pub fn nearest<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    let similarity = |candidate: &str| match is_typo(word, candidate) {
-        true => 2.0,
-        false => strsim::jaro_winkler(&word.to_lowercase(), &candidate.to_lowercase()),
-    };
-    let scored = candidates.map(|candidate| (similarity(candidate), candidate));
+    let scored = candidates.map(|candidate| (similarity(word, candidate), candidate));
     let similar = scored.filter(|(score, candidate)| *score >= SIMILARITY_MIN && *candidate != word);
     similar.max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, candidate)| candidate)
+}
+
+/// Returns how likely it is that `word` stands for `intended`, from 0 to [`CERTAIN`].
+pub fn similarity(word: &str, intended: &str) -> f64 {
+    match is_typo(word, intended) {
+        true => CERTAIN,
+        false => strsim::jaro_winkler(&word.to_lowercase(), &intended.to_lowercase()),
+    }
 }
 
 /// Returns whether `word` is almost certainly a misspelling of `intended`: it differs in case, or by one edit.

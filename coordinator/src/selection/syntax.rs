@@ -12,6 +12,11 @@ pub fn is_quote(c: char) -> bool {
     "\"'`\u{2018}\u{2019}\u{201c}\u{201d}".contains(c)
 }
 
+/// Returns whether `text` starts or ends with a quotation mark.
+pub fn is_quoted(text: &str) -> bool {
+    text.starts_with(is_quote) || text.ends_with(is_quote)
+}
+
 /// Returns whether a label's value could be mistaken for several terms.
 pub fn has_separator(value: &str) -> bool {
     value.contains(is_separator)

@@ -71,6 +71,17 @@ pub struct Expired {
     by_policies: BTreeMap<Vec<usize>, Vec<RecordingId>>,
 }
 
+/// Computes an [`Expiry`] in one pass over the recordings, and holds only the ids of the expired ones.
+#[derive(Debug)]
+pub struct Survey<'a> {
+    rule: &'a Retention,
+    policies: &'a [Retention],
+    now_unix_ms: u64,
+    own: Tally,
+    others: BTreeMap<&'a str, Tally>,
+    expired: Expired,
+}
+
 impl Retention {
     /// Returns the rule of a policy, if the policy deletes.
     pub fn of(policy: &PolicySpec, was_stopped: bool) -> Option<Retention> {
@@ -179,21 +190,11 @@ impl Expiry {
         confirmed: u64,
         now_unix_ms: u64,
     ) -> Expiry {
-        let mut expired = Expired::default();
-        let mut own = Tally::default();
+        let mut survey = Survey::new(rule, policies, now_unix_ms);
         for recording in recordings {
-            if own.add(rule, policies, recording, now_unix_ms) {
-                expired.add(policies, recording, now_unix_ms);
-            }
+            survey.add(recording);
         }
-        let mut others = BTreeMap::<&str, Tally>::new();
-        for other in expired.other_policies(rule, policies) {
-            let tally = others.entry(other.name()).or_default();
-            for recording in recordings {
-                tally.add(other, policies, recording, now_unix_ms);
-            }
-        }
-        expired.decide(rule, policies, own, &others, confirmed)
+        survey.decide(confirmed)
     }
 
     /// Returns whether the rule's own deletion limit stops the run.
@@ -210,6 +211,32 @@ impl Expiry {
              `heddle policy run {policy} --confirm-delete {count}`",
             self.expired.len() - self.deleted.len()
         ))
+    }
+}
+
+impl<'a> Survey<'a> {
+    /// Starts a survey. See [`Expiry::decide`] for the arguments, and for the recordings that it needs.
+    pub fn new(rule: &'a Retention, policies: &'a [Retention], now_unix_ms: u64) -> Survey<'a> {
+        let expired = Expired::default();
+        Survey { rule, policies, now_unix_ms, own: Tally::default(), others: BTreeMap::new(), expired }
+    }
+
+    /// Counts a recording, and returns whether it has expired under the rule.
+    pub fn add(&mut self, recording: &RecordingView) -> bool {
+        let Survey { rule, policies, now_unix_ms, .. } = *self;
+        for other in policies.iter().filter(|other| other.name() != rule.name()) {
+            self.others.entry(other.name()).or_default().add(other, policies, recording, now_unix_ms);
+        }
+        let is_expired = self.own.add(rule, policies, recording, now_unix_ms);
+        if is_expired {
+            self.expired.add(policies, recording, now_unix_ms);
+        }
+        is_expired
+    }
+
+    /// Returns the deletions of a run, after a user has confirmed `confirmed` deletions.
+    pub fn decide(self, confirmed: u64) -> Expiry {
+        self.expired.decide(self.rule, self.policies, self.own, &self.others, confirmed)
     }
 }
 

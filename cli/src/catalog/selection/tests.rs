@@ -27,8 +27,12 @@ fn recordings() -> Vec<RecordingView> {
 
 /// Returns the exit code and the messages for a selector.
 fn outcome(text: &str, purpose: Purpose) -> (u8, String) {
+    outcome_among(&recordings(), text, purpose)
+}
+
+fn outcome_among(views: &[RecordingView], text: &str, purpose: Purpose) -> (u8, String) {
     let selector: Selector = text.parse().unwrap();
-    match judge(&selector, &Diagnosis::new(&selector, &recordings(), 5000), "recording", purpose) {
+    match judge(&selector, &Diagnosis::new(&selector, views, 5000), "recording", purpose) {
         Ok(messages) => (0, messages.join("\n")),
         Err(error) => (exit_code(&error), error.to_string()),
     }
@@ -109,6 +113,7 @@ fn negative_term_that_excludes_nothing_warns_and_a_typo_stops_deletion() {
         ("suite!=nigthly", USAGE),
         ("suite notin (weekly,Nightly),team=net", USAGE),
         ("state!=seald", USAGE),
+        ("result!=diverged,!proved-by", USAGE),
         ("!keep", 0),
         ("!archived", 0),
         ("result!=fail", 0),
@@ -118,5 +123,62 @@ fn negative_term_that_excludes_nothing_warns_and_a_typo_stops_deletion() {
         assert_eq!(outcome(text, Purpose::Delete).0, delete_code, "{text}");
         assert_eq!(outcome(text, Purpose::Retention { deletes: true }).0, delete_code, "{text}");
         assert_eq!(outcome(text, Purpose::Retention { deletes: false }).0, 0, "{text}");
+    }
+}
+
+#[test]
+fn small_sample_has_the_diagnosis_of_all_recordings() {
+    let [first, second] = recordings().try_into().unwrap();
+    let ordinary = |number: u64| {
+        let labels = [("suite", format!("s{}", number % 150)), ("title", format!("t{number}"))];
+        let labels = labels.map(|(key, value)| (key.to_string(), value)).into();
+        RecordingView { name: format!("run-{number}"), labels, chunks: number, harts: None, ..first.clone() }
+    };
+    let mut all = Vec::from_iter((0..2000).map(ordinary));
+    // These differ from the recordings before them in one value only.
+    for (key, value) in [("suite", "smoke"), ("suite", "stress"), ("title", "'x'"), ("title", "a b=c")] {
+        let mut view = ordinary(0);
+        view.labels.insert(key.into(), value.into());
+        all.push(view);
+    }
+    all.push(RecordingView { harts: Some(1), ..ordinary(0) });
+    let mut with_labels = all.clone();
+    with_labels.extend([first, second]);
+    for text in [
+        "suite=s49,chunks>1990",
+        "suite=s1,title=t2",
+        "suite!=smoek",
+        "suite notin (s1,Stress)",
+        "suite=smoke|stress",
+        "suite=smoke,stress",
+        "suite!=(smoke)",
+        "suite=smokers",
+        "suite=other",
+        "title='y'",
+        "title=z d=e",
+        "name=run-1999x",
+        "name=run-2000",
+        "hrats>1",
+        "!flakey",
+        "suite=s1 team=net",
+        "suite=s3,chunks>1000,team=fs",
+    ] {
+        let selector: Selector = text.parse().unwrap();
+        for all in [&all, &with_labels] {
+            let mut sample = Sample::new(&selector, 5000);
+            let mut views = all.iter();
+            while !sample.is_sufficient()
+                && let Some(view) = views.next()
+            {
+                sample.add(view);
+            }
+            if sample.lacks_suggestions() {
+                all.iter().for_each(|view| sample.add_if_similar(view));
+            }
+            let sample = sample.into_views();
+            assert!(sample.len() < 220, "{text}: {}", sample.len());
+            let expected = outcome_among(all, text, Purpose::Delete);
+            assert_eq!(outcome_among(&sample, text, Purpose::Delete), expected, "{text}");
+        }
     }
 }

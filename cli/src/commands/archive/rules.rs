@@ -21,7 +21,7 @@ use heddle_archive::holds::DeletionCheck;
 use heddle_archive::retention::ArchiveRule;
 use heddle_archive::sweep::{GRACE_PERIOD, Options};
 use heddle_proto::archive::{ArchiveStep, was_resumed};
-use heddle_proto::policy::expiry::{Expiry, Retention};
+use heddle_proto::policy::expiry::{Expiry, Retention, Survey, Tally};
 use heddle_proto::policy::{MAX_DELETE_PERCENT, Policy, PolicySpec};
 use heddle_proto::trash::TrashMark;
 use heddle_proto::view::RetentionPlanView;
@@ -139,11 +139,17 @@ async fn decide_expiry(cluster: &Cluster, command: &Apply, selected: &[Recording
         recordings::report_misspelled_hold(recording);
     }
     let policies = exposure::retentions(cluster).await.context("cannot read the policies")?;
-    let views =
-        exposure::all_views_for(cluster, &[&policies[..], std::slice::from_ref(&rule)].concat()).await?;
+    let mut scan =
+        exposure::scan_for(cluster, &[&policies[..], std::slice::from_ref(&rule)].concat()).await?;
     let now = cluster.store.unix_ms().await?;
-    let expiry = Expiry::decide(&rule, &policies, &views, 0, now);
-    let kept = Expiry::decide(&rule, &[], &views, 0, now).expired.len().saturating_sub(expiry.expired.len());
+    let mut survey = Survey::new(&rule, &policies, now);
+    let mut alone = Tally::default();
+    while let Some(found) = scan.next().await? {
+        survey.add(&found.view);
+        alone.add(&rule, &[], &found.view, now);
+    }
+    let expiry = survey.decide(0);
+    let kept = (alone.expired as usize).saturating_sub(expiry.expired.len());
     let longer =
         (kept > 0).then(|| format!("policies with a longer age keep {}", counted(kept, "recording")));
     let own_stop = expiry.exceeds_limit().then(|| {

@@ -17,14 +17,20 @@ use heddle_archive::{Archive, Bucket, Catalog, Settings, entries, holds, probe};
 use heddle_node::completeness;
 use heddle_proto::recovery::{INCOMPLETE, RECOVERY_NOTE, Recovery, Stage};
 use heddle_proto::{Manifest, RecordingId, v1};
-use heddle_store::StoreError;
+use heddle_store::wire::{SEARCH_MAX, TrashScope};
+use heddle_store::{Pages, StoreClient, StoreError};
 use std::collections::HashMap;
 
 /// Takes the archive over, finds the recordings that are not whole, and gets lost labels and legal holds back.
 pub(super) async fn check(cluster: &Cluster) -> Result<u8> {
     let failures = run_checks(cluster).await?;
-    let rows = cluster.store.list_with_trash().await?;
-    let incomplete = report_incomplete(&rows);
+    let mut total = 0;
+    let mut incomplete = 0;
+    let mut pages = all_rows(&cluster.store);
+    while let Some(rows) = pages.next_page().await? {
+        total += rows.len();
+        incomplete += report_incomplete(&rows);
+    }
     if failures.count > 0 {
         let checks = counted(failures.count, "check");
         return Err(coded(
@@ -34,8 +40,8 @@ pub(super) async fn check(cluster: &Cluster) -> Result<u8> {
     }
     eprintln!(
         "checked {}: {} whole, {incomplete} incomplete",
-        counted(rows.len(), "recording"),
-        rows.len() - incomplete
+        counted(total, "recording"),
+        total - incomplete
     );
     eprintln!(
         "deletions are still paused; repeat your recent changes of policies, labels and legal holds, and then run \
@@ -134,32 +140,44 @@ async fn check_recordings(
     archive: Option<&Archive>,
     failures: &mut Failures,
 ) -> Result<bool> {
-    let mut rows = catalog.store.list_with_trash().await?;
     // Without the archive, the blocks of an evicted recording would seem lost.
-    let is_out_of_reach = |row: &mut v1::RecordingRow| {
-        archive.is_none() && row.archived.as_ref().is_some_and(|archived| archived.shelved)
+    let is_in_reach = |row: &&v1::RecordingRow| {
+        archive.is_some() || !row.archived.as_ref().is_some_and(|archived| archived.shelved)
     };
-    let skipped = rows.extract_if(.., is_out_of_reach).count();
+    let mut total = 0;
+    let mut skipped = 0;
+    let mut pages = all_rows(&catalog.store);
+    while let Some(rows) = pages.next_page().await? {
+        let in_reach = rows.iter().filter(is_in_reach).count();
+        total += in_reach as u64;
+        skipped += rows.len() - in_reach;
+    }
     if skipped > 0 {
         failures.count += 1;
         warn(&format!("cannot check {} without the archive", counted(skipped, "archived recording")));
     }
     let mut is_done = true;
-    let mut progress = Progress::new("checking", rows.len() as u64);
-    for (number, row) in (1..).zip(&rows) {
-        let checked = completeness::check(&catalog.store, archive, row).await;
-        if checked.is_err() {
-            match catalog.store.get(RecordingId::from_slice(&row.recording)?).await {
-                // The recording was deleted in the meantime.
-                Err(StoreError::NotFound(_)) => {}
-                Err(outage @ StoreError::Unavailable(_)) => return Err(outage.into()),
-                _ => {
-                    is_done &= Manifest::decode(&row.manifest).is_err();
-                    failures.note(checked.with_context(|| format!("cannot check {}", describe(row))));
+    let mut progress = Progress::new("checking", total);
+    let mut number = 0;
+    let mut pages = all_rows(&catalog.store);
+    while let Some(rows) = pages.next_page().await? {
+        for row in rows.iter().filter(is_in_reach) {
+            let checked = completeness::check(&catalog.store, archive, row).await;
+            if checked.is_err() {
+                match catalog.store.get(RecordingId::from_slice(&row.recording)?).await {
+                    // The recording was deleted in the meantime.
+                    Err(StoreError::NotFound(_)) => {}
+                    Err(outage @ StoreError::Unavailable(_)) => return Err(outage.into()),
+                    _ => {
+                        is_done &= Manifest::decode(&row.manifest).is_err();
+                        failures.note(checked.with_context(|| format!("cannot check {}", describe(row))));
+                    }
                 }
             }
+            // Recordings may have been added since they were counted.
+            number = total.min(number + 1);
+            progress.update(number, &format!("{number} of {total}{}", progress.time_left(number)));
         }
-        progress.update(number, &format!("{number} of {}{}", rows.len(), progress.time_left(number)));
     }
     Ok(is_done)
 }
@@ -183,37 +201,18 @@ async fn check_backup(
         ));
     }
     let log = DeletionLog::read(&backup.bucket).await?;
-    let rows = catalog.store.list_with_trash().await?;
-    let rows: HashMap<&[u8], &v1::RecordingRow> = rows.iter().map(|row| (&row.recording[..], row)).collect();
     let mut lacking: usize = 0;
-    for name in entries::newest(&backup.bucket).await? {
-        let id = name.recording;
-        let Some(row) = rows.get(&id.0[..]) else {
-            lacking += usize::from(catalog.deletion(id).await?.is_none());
-            continue;
-        };
-        let history = History::read(&backup.bucket, id).await?;
-        if let Some((name, entry)) = history.current() {
-            if log.has_entry(name, entry.archived_unix_ms) {
-                warn(&format!("{} is in the cluster, but the backup lists it as deleted", describe(row)));
-            } else if entry.exceeds(row) {
-                lacking += 1;
-                // A truncated recording gets the backup's labels when it is restored.
-                if row.state != entry.state {
-                    holds::reinstate(catalog, row, entry).await?;
-                    continue;
-                }
-            }
-        }
-        let mut row = (*row).clone();
-        // Each round restores one thing, until nothing is lost or only the operator can decide.
-        while let Some(loss) = holds::check_backup(catalog, &backup, &history, &row, false).await? {
-            warn(&format!("{}: {loss}", describe(&row)));
-            let before = std::mem::replace(&mut row, catalog.store.get(id).await?);
-            if row.manifest == before.manifest {
-                failures.count += 1;
-                break;
-            }
+    for names in entries::newest(&backup.bucket).await?.chunks(SEARCH_MAX) {
+        let ids = Vec::from_iter(names.iter().map(|name| name.recording));
+        let rows = catalog.store.get_many(&ids).await?;
+        let rows: HashMap<&[u8], &v1::RecordingRow> =
+            rows.iter().map(|row| (&row.recording[..], row)).collect();
+        for id in ids {
+            let is_lacking = match rows.get(&id.0[..]) {
+                Some(row) => check_copy(catalog, &backup, &log, row, failures).await?,
+                None => catalog.deletion(id).await?.is_none(),
+            };
+            lacking += usize::from(is_lacking);
         }
     }
     if lacking > 0 {
@@ -224,6 +223,47 @@ async fn check_backup(
         ));
     }
     Ok(())
+}
+
+/// Compares a recording with its copy in a backup. Returns whether the cluster lacks a part of the copy.
+async fn check_copy(
+    catalog: &Catalog,
+    backup: &Archive,
+    log: &DeletionLog,
+    row: &v1::RecordingRow,
+    failures: &mut Failures,
+) -> Result<bool> {
+    let id = RecordingId::from_slice(&row.recording)?;
+    let history = History::read(&backup.bucket, id).await?;
+    let mut is_lacking = false;
+    if let Some((name, entry)) = history.current() {
+        if log.has_entry(name, entry.archived_unix_ms) {
+            warn(&format!("{} is in the cluster, but the backup lists it as deleted", describe(row)));
+        } else if entry.exceeds(row) {
+            is_lacking = true;
+            // A truncated recording gets the backup's labels when it is restored.
+            if row.state != entry.state {
+                holds::reinstate(catalog, row, entry).await?;
+                return Ok(true);
+            }
+        }
+    }
+    let mut row = row.clone();
+    // Each round restores one thing, until nothing is lost or only the operator can decide.
+    while let Some(loss) = holds::check_backup(catalog, backup, &history, &row, false).await? {
+        warn(&format!("{}: {loss}", describe(&row)));
+        let before = std::mem::replace(&mut row, catalog.store.get(id).await?);
+        if row.manifest == before.manifest {
+            failures.count += 1;
+            break;
+        }
+    }
+    Ok(is_lacking)
+}
+
+/// Lists all recordings, including those in the trash.
+fn all_rows(store: &StoreClient) -> Pages {
+    store.pages_by_id(Default::default(), TrashScope::Included)
 }
 
 /// Lists the recordings that are not whole, and returns their number.

@@ -74,8 +74,10 @@ impl Printer<'_> {
         let mut printed = None;
         loop {
             let (query, views) = fetch().await?;
-            if printed.is_none() {
-                selection::check(self.cluster, &query, &views, Purpose::Use).await?;
+            if printed.is_none()
+                && let Some(selector) = query.selector
+            {
+                selection::check(self.cluster, selector, &views, Purpose::Use).await?;
             }
             let views = query.apply(views)?;
             if printed.as_ref() != Some(&views) {

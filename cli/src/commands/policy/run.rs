@@ -3,6 +3,7 @@
 use super::report;
 use crate::args::{Format, RunPolicy};
 use crate::catalog::exposure;
+use crate::catalog::scan::Found;
 use crate::cluster::Cluster;
 use crate::exit::{INTERRUPTED, OK, UNEXPECTED};
 use crate::output;
@@ -10,7 +11,7 @@ use crate::output::policy::{activity, print_plan, run_text};
 use crate::output::progress::Progress;
 use crate::process::signals::shutdown_signal;
 use anyhow::Result;
-use heddle_proto::policy::expiry::Expiry;
+use heddle_proto::policy::expiry::Survey;
 use heddle_proto::policy::{Run, RunResult};
 
 /// Starts the run, or prints the plan of a dry run.
@@ -24,15 +25,17 @@ pub async fn run(cluster: &Cluster, command: RunPolicy, format: Format) -> Resul
         // The coordinator's plan ignores --confirm-delete, and does not name another policy whose limit applies.
         if let Some(rule) = details.retention() {
             let rules = exposure::retentions(cluster).await?;
-            let views = exposure::all_views_for(cluster, &rules).await?;
-            let expiry = Expiry::decide(&rule, &rules, &views, confirmed, cluster.store.unix_ms().await?);
+            let mut scan = exposure::scan_for(cluster, &rules).await?;
+            let mut survey = Survey::new(&rule, &rules, cluster.store.unix_ms().await?);
+            let mut expired = vec![];
+            while let Some(Found { view, .. }) = scan.next().await? {
+                expired.extend(survey.add(&view).then_some((view.id, view.name)));
+            }
+            let expiry = survey.decide(confirmed);
             expiry.explain_stopped_by().inspect(|text| output::eprint_line(format_args!("heddle: {text}")));
             if confirmed > 0 && !expiry.exceeds_limit() {
-                plan.delete = views
-                    .into_iter()
-                    .filter(|view| expiry.deleted.contains_key(&view.id))
-                    .map(|view| view.name)
-                    .collect();
+                expired.retain(|(id, _)| expiry.deleted.contains_key(id));
+                plan.delete = expired.into_iter().rev().map(|(_, name)| name).collect();
             }
             plan.deletion_limit = plan.deletion_limit.max(expiry.limit);
         }

@@ -3,7 +3,6 @@
 use super::report;
 use crate::args::{Format, PolicySettings};
 use crate::catalog::archive::to_url;
-use crate::catalog::selection::Purpose;
 use crate::catalog::{exposure, recordings};
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
@@ -102,8 +101,8 @@ pub fn refuse_embedded(cluster: &Cluster) -> Result<()> {
 /// Checks the selector against the cluster's recordings, and explains what a backup directory requires.
 pub async fn check(cluster: &Cluster, policy: &Policy) -> Result<()> {
     if policy.selector.is_some() {
-        let purpose = Purpose::Retention { deletes: policy.delete_after_seconds.is_some() };
-        recordings::selected_for(cluster, &policy.parse_selector()?, purpose).await?;
+        let deletes = policy.delete_after_seconds.is_some();
+        recordings::check_for_policy(cluster, &policy.parse_selector()?, deletes).await?;
     }
     if let Some(url) = policy.backup.as_ref().filter(|url| url.starts_with("file:")) {
         output::eprint_line(format_args!(
