@@ -69,7 +69,6 @@ impl<'a> Scan<'a> {
             let Some(found) = self.ahead.pop_front() else {
                 if self.read_ahead().await? { continue } else { break }
             };
-            self.readable += 1;
             if found.view.matches(&self.filter, self.now_unix_ms) {
                 self.remaining -= 1;
                 return Ok(Some(found));
@@ -125,6 +124,7 @@ impl<'a> Scan<'a> {
             self.unreadable.extend(listing.unreadable);
             recordings.extend(listing.recordings.into_iter().rev());
         }
+        self.readable += recordings.len();
         let mut views = Vec::from_iter(recordings.iter().map(recording_view));
         if let Some(results) = &mut self.results {
             results.add_to(&mut views).await?;

@@ -23,6 +23,11 @@ pub trait Listed: Selectable {
     async fn fetch_sample(_cluster: &Cluster, _selector: &Selector) -> Result<Option<Vec<Self>>> {
         Ok(None)
     }
+
+    /// Explains why the cluster has not listed this resource, although it matches `selector`.
+    fn explain_omission(&self, _selector: &Selector) -> Option<String> {
+        None
+    }
 }
 
 impl Listed for RecordingView {
@@ -42,6 +47,16 @@ impl Listed for RecordingView {
             }
         }
         Ok(Some(sample.into_views()))
+    }
+
+    /// The store looks a term such as `epoch=1` up among the labels. Testing the field too would make the scripts that
+    /// use such a label select, and perhaps delete, other recordings.
+    fn explain_omission(&self, selector: &Selector) -> Option<String> {
+        let indexed = selector.labels(&RecordingView::FIELDS);
+        let key = indexed.keys().filter(|key| !self.labels.contains_key(*key)).min()?;
+        Some(format!(
+            "warning: = tests only the label {key}, not the field; numeric fields work with < and >"
+        ))
     }
 }
 
@@ -89,6 +104,10 @@ pub async fn check<V: Listed>(
         return Ok(());
     }
     let sample = V::fetch_sample(cluster, selector).await?;
+    let omitted = sample.iter().flatten().find(|view| listed.is_empty() && view.matches(selector, unix_ms()));
+    if let Some(text) = omitted.and_then(|view| view.explain_omission(selector)) {
+        output::eprint_line(format_args!("heddle: {text}"));
+    }
     check_against(selector, sample.as_deref().unwrap_or(listed), V::NOUN, purpose)
 }
 

@@ -182,3 +182,10 @@ fn small_sample_has_the_diagnosis_of_all_recordings() {
         }
     }
 }
+
+#[test]
+fn explains_that_equality_ignores_a_minor_field() {
+    let explain = |text: &str| recordings()[0].explain_omission(&text.parse().unwrap());
+    assert!(explain("suite=nightly,harts=1").unwrap().contains("only the label harts"));
+    assert_eq!(explain("suite=nightly,state=sealed,harts>0"), None);
+}
