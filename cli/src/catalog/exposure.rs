@@ -1,8 +1,8 @@
 //! Warns if a change of policies or labels makes the policies delete recordings sooner.
 
-use crate::catalog::listing::recording_views;
 use crate::catalog::recordings::Recording;
 use crate::catalog::scan::{Found, Scan};
+use crate::catalog::views::recording_views;
 use crate::cluster::Cluster;
 use crate::exit::is_denied;
 use crate::output::units::duration;

@@ -2,14 +2,15 @@
 //! share these functions.
 
 use crate::catalog::archive::{self, readable_error};
-use crate::catalog::replay_results::ReplayResults;
 use crate::catalog::scan::Scan;
+use crate::catalog::unreadable::warn_about_unreadable;
+use crate::catalog::views::{ReplayResults, recording_view};
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, USAGE, coded, is_denied, server_error};
-use crate::output::{self, counted};
+use crate::output;
 use anyhow::Result;
 use heddle_archive::format::is_current;
-use heddle_coordinator_client::recordings::{Listing, Unreadable};
+use heddle_coordinator_client::recordings::Listing;
 use heddle_coordinator_client::{Error as ClientError, Recording};
 use heddle_link::clock::unix_ms;
 use heddle_proto::archive::{BYTES_NOTE, DAMAGED_NOTES};
@@ -99,24 +100,6 @@ fn sorted<V: View>(views: Vec<V>, key: &str) -> Result<Vec<V>> {
         (a, b) => a.to_string().cmp(&b.to_string()),
     });
     Ok(keyed.into_iter().map(|(_, view)| view).collect())
-}
-
-/// Returns the view of a recording, without replay results.
-pub fn recording_view(recording: &Recording) -> RecordingView {
-    RecordingView::new(&recording.row, &recording.manifest, is_current(&recording.row))
-}
-
-/// Returns the views of `recordings`, and fetches their replay results if `with_results` is true.
-pub async fn recording_views(
-    cluster: &Cluster,
-    recordings: &[Recording],
-    with_results: bool,
-) -> Result<Vec<RecordingView>> {
-    let mut views: Vec<RecordingView> = recordings.iter().map(recording_view).collect();
-    if with_results {
-        ReplayResults::new(cluster).add_to(&mut views).await?;
-    }
-    Ok(views)
 }
 
 /// Returns the recordings that may match `query`, oldest first. The caller must still call [`Query::apply`].
@@ -340,33 +323,6 @@ pub async fn archives(cluster: &Cluster) -> Result<Vec<ArchiveView>> {
 /// Stores of older releases ignore the filters and return all recordings, so the caller must check the result.
 pub async fn stored_recordings(store: &StoreClient, request: v1::ListRequest) -> Result<Vec<Recording>> {
     Ok(warn_about_unreadable(Listing::fetch(store, request).await?)?.recordings)
-}
-
-/// Prints a warning if some recordings are unreadable. Fails if all of the requested recordings are unreadable.
-pub(super) fn warn_about_unreadable(listing: Listing) -> Result<Listing> {
-    let listing = listing.require_readable()?;
-    print_skipped(listing.recordings.len(), &listing.unreadable);
-    Ok(listing)
-}
-
-/// Like [`warn_about_unreadable`], for a search without a name that has found `readable` recordings.
-pub(super) fn warn_about_skipped(readable: usize, mut unreadable: Vec<Unreadable>) -> Result<()> {
-    if readable == 0 && !unreadable.is_empty() {
-        return Err(unreadable.swap_remove(0).error.into());
-    }
-    print_skipped(readable, &unreadable);
-    Ok(())
-}
-
-fn print_skipped(readable: usize, unreadable: &[Unreadable]) {
-    if let Some(first) = unreadable.first() {
-        let skipped = unreadable.len();
-        eprintln!(
-            "heddle: skipping {skipped} of {}: {}",
-            counted(readable + skipped, "recording"),
-            first.error
-        );
-    }
 }
 
 #[cfg(test)]

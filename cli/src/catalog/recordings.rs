@@ -1,9 +1,10 @@
 //! Resolves the recording names, selectors and labels on a command line.
 
 use crate::args::Format;
-use crate::catalog::listing::{recording_view, warn_about_unreadable};
 use crate::catalog::scan::{Found, Scan};
 use crate::catalog::selection::{self, Purpose};
+use crate::catalog::unreadable::warn_about_unreadable;
+use crate::catalog::views::recording_view;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, USAGE, coded, exit_code};
 use crate::output::{self, counted, plain, quoted};

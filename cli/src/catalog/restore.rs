@@ -3,10 +3,10 @@
 
 use super::archive::warn;
 use crate::args::{Format, Restore};
-use crate::catalog::listing::recording_view;
 use crate::catalog::recordings::Recording;
 use crate::catalog::selection::{self, Purpose};
 use crate::catalog::trash;
+use crate::catalog::views::recording_view;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, UNEXPECTED, USAGE, coded};
 use crate::output::progress::Progress;

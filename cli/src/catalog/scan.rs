@@ -1,7 +1,7 @@
 //! Reads a cluster's recordings one page at a time, so that a command holds only those that it needs.
 
-use crate::catalog::listing::{recording_view, warn_about_skipped};
-use crate::catalog::replay_results::{LOOKUPS_IN_LARGE_CLUSTER_MAX, ReplayResults};
+use crate::catalog::unreadable::warn_about_skipped;
+use crate::catalog::views::{LOOKUPS_IN_LARGE_CLUSTER_MAX, ReplayResults, recording_view};
 use crate::cluster::Cluster;
 use anyhow::Result;
 use heddle_coordinator_client::Recording;

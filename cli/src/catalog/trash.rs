@@ -1,9 +1,9 @@
 //! Lists and selects the recordings in the trash, and takes them out of it.
 
 use crate::catalog::labels;
-use crate::catalog::listing::recording_views;
 use crate::catalog::recordings::{self, Recording, require_labels};
 use crate::catalog::selection::{self, Purpose, Selectable};
+use crate::catalog::views::recording_views;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, coded, exit_code};
 use crate::output::quoted;

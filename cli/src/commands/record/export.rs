@@ -2,9 +2,9 @@
 
 use crate::args::{Export, Format};
 use crate::catalog::import::EXTENSION;
-use crate::catalog::listing::recording_view;
 use crate::catalog::listing::stored_recordings;
 use crate::catalog::recordings::{self, Recording};
+use crate::catalog::views::recording_view;
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
 use crate::output::file::{apply_user_umask, create_output_dir, write_output_file};

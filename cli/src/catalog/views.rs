@@ -1,9 +1,11 @@
-//! Reads the coordinator's notes about each recording's replays.
+//! Builds the views of recordings, and adds the coordinator's notes about their replays.
 
 use crate::catalog::archive::readable_error;
 use crate::cluster::Cluster;
 use crate::exit::is_denied;
 use anyhow::Result;
+use heddle_archive::format::is_current;
+use heddle_coordinator_client::Recording;
 use heddle_proto::RecordingId;
 use heddle_proto::archive::{DAMAGED_NOTES, Damaged};
 use heddle_proto::report::LastReplay;
@@ -32,6 +34,24 @@ struct Notes<T> {
     prefix: &'static str,
     by_recording: HashMap<RecordingId, T>,
     has_all: bool,
+}
+
+/// Returns the view of a recording, without replay results.
+pub fn recording_view(recording: &Recording) -> RecordingView {
+    RecordingView::new(&recording.row, &recording.manifest, is_current(&recording.row))
+}
+
+/// Returns the views of `recordings`, and fetches their replay results if `with_results` is true.
+pub async fn recording_views(
+    cluster: &Cluster,
+    recordings: &[Recording],
+    with_results: bool,
+) -> Result<Vec<RecordingView>> {
+    let mut views: Vec<RecordingView> = recordings.iter().map(recording_view).collect();
+    if with_results {
+        ReplayResults::new(cluster).add_to(&mut views).await?;
+    }
+    Ok(views)
 }
 
 impl<'a> ReplayResults<'a> {
