@@ -44,12 +44,19 @@ pub fn unless_ignored(signal: Signal) -> impl Future<Output = ()> {
 /// These signals no longer kill the process afterwards. One that arrives during this call, or while no such future exists,
 /// is lost. A command must therefore call this before it announces that it is ready, and a loop before it starts.
 pub fn shutdown_signal() -> impl Future<Output = ()> {
+    let signal = identify_shutdown_signal();
+    async move { _ = signal.await }
+}
+
+/// Like [`shutdown_signal`], but returns the signal. Two futures for one signal cannot tell it instead, because they may
+/// complete in either order.
+pub fn identify_shutdown_signal() -> impl Future<Output = Signal> {
     let terminate = unix::signal(SignalKind::terminate()).ok();
     let interrupt = unix::signal(SignalKind::interrupt()).ok();
     async move {
         tokio::select! {
-            () = receive(terminate) => {}
-            () = receive(interrupt) => {}
+            () = receive(terminate) => Signal::TERM,
+            () = receive(interrupt) => Signal::INT,
         }
     }
 }
@@ -72,9 +79,11 @@ mod tests {
         for signal in [Signal::TERM, Signal::INT] {
             let mut witness = Signals::catch().unwrap();
             let stop = shutdown_signal();
+            let identified = identify_shutdown_signal();
             kill_process(getpid(), signal).unwrap();
             assert_eq!(witness.next().await, signal);
             tokio::time::timeout(Duration::from_secs(60), stop).await.expect("the signal was lost");
+            assert_eq!(identified.await, signal);
         }
     }
 }

@@ -4,7 +4,7 @@ mod input;
 
 use crate::args::{Format, RecordCommon};
 use crate::output;
-use crate::process::signals::unless_ignored;
+use crate::process::signals::{identify_shutdown_signal, shutdown_signal, unless_ignored};
 use crate::terminal::input::{KEY_HELP, Keys, Lines};
 use anyhow::{Context, Result};
 use heddle_node::console::Console;
@@ -120,8 +120,7 @@ async fn stop_on_interrupt(
             biased;
             // A closed terminal may send SIGHUP several times.
             () = &mut hangup, if !is_second => true,
-            () = unless_ignored(Signal::TERM) => true,
-            () = crate::process::signals::shutdown_signal() => false,
+            signal = identify_shutdown_signal() => signal == Signal::TERM,
             Some(()) = keys.recv() => false,
         };
         was_terminated.fetch_or(is_terminated, Ordering::Relaxed);
@@ -156,7 +155,7 @@ async fn wait_for_write_back() {
 /// Exits immediately at the next Ctrl-C. Call this after the first one, when there is no [`Terminal`].
 pub async fn exit_on_second_interrupt(outbox: String) {
     tokio::time::sleep(INTERRUPT_DEBOUNCE).await;
-    crate::process::signals::shutdown_signal().await;
+    shutdown_signal().await;
     exit_interrupted(&outbox)
 }
 
