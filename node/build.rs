@@ -9,16 +9,13 @@ use std::env::{var, var_os};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+/// The name and the sources of each crate that the plugin links. Each may depend on the earlier ones.
+const PLUGIN_CRATES: [(&str, &str); 2] =
+    [("stacks", "../proto/stacks/src"), ("observe", "../replay-engine/observe/src")];
+
 fn main() {
     // Cargo watches a directory recursively, including files that are added later.
-    for sources in [
-        "tap",
-        "plugin",
-        "src/observe",
-        "../replay-engine/symbols/src/code_pages.rs",
-        "../proto/src/query/stack_rules.rs",
-        "src/qemu/process/ring",
-    ] {
+    for sources in ["tap", "plugin", "src/qemu/process/ring"] {
         println!("cargo:rerun-if-changed={sources}");
     }
     let out = PathBuf::from(var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
@@ -41,23 +38,39 @@ fn main() {
         // library achieves this, because the loader skips such a library if it is missing.
         "-Wl,--auxiliary=libdl.so.2".into(),
     ];
-    for (name, c_file) in [("tap", "thread_state"), ("plugin", "return_address")] {
+    let mut crates = vec![format!("-Ldependency={}", out.display())];
+    for (name, sources) in PLUGIN_CRATES {
+        println!("cargo:rerun-if-changed={sources}");
+        let library = out.join(format!("libheddle_{name}.rlib"));
+        run(rustc(name, "rlib").args(&crates).args([&format!("{sources}/lib.rs"), "-o"]).arg(&library));
+        crates.push(format!("--extern=heddle_{name}={}", library.display()));
+    }
+    for (name, c_file, crates) in [("tap", "thread_state", &[][..]), ("plugin", "return_address", &crates)] {
         let object = out.join(format!("{c_file}.o"));
         run(Command::new(&cc).args(["-c", "-O2", "-fPIC", &format!("{name}/{c_file}.c"), "-o"]).arg(&object));
-        build(name, &cc, &[&[object.display().to_string()], &shared[..]].concat(), &out);
+        build(name, &cc, crates, &[&[object.display().to_string()], &shared[..]].concat(), &out);
     }
 }
 
 /// Builds `NAME/NAME.rs` as `libheddle_NAME.so`.
-fn build(name: &str, cc: &str, link_arguments: &[String], out: &Path) {
-    run(Command::new(var_os("RUSTC").unwrap_or_else(|| "rustc".into()))
-        .args(["--crate-type", "cdylib", "--crate-name", &format!("heddle_{name}"), "--edition", "2024"])
-        .args(["--target", &var("TARGET").expect("cargo sets TARGET")])
+fn build(name: &str, cc: &str, crates: &[String], link_arguments: &[String], out: &Path) {
+    run(rustc(name, "cdylib")
         // The precompiled `core` crate refers to the unwinder. LTO removes those references.
-        .args(["-Copt-level=3", "-Cpanic=abort", "-Clto", "-Cstrip=symbols", &format!("-Clinker={cc}")])
+        .args(["-Clto", "-Cstrip=symbols", &format!("-Clinker={cc}")])
+        .args(crates)
         .args(link_arguments.iter().map(|argument| format!("-Clink-arg={argument}")))
         .args([&format!("{name}/{name}.rs"), "-o"])
         .arg(out.join(format!("libheddle_{name}.so"))));
+}
+
+/// Returns the start of the command that compiles the crate `heddle_NAME`.
+fn rustc(name: &str, crate_type: &str) -> Command {
+    let mut command = Command::new(var_os("RUSTC").unwrap_or_else(|| "rustc".into()));
+    command
+        .args(["--crate-type", crate_type, "--crate-name", &format!("heddle_{name}"), "--edition", "2024"])
+        .args(["--target", &var("TARGET").expect("cargo sets TARGET")])
+        .args(["-Copt-level=3", "-Cpanic=abort"]);
+    command
 }
 
 fn run(command: &mut Command) {

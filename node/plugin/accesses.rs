@@ -3,10 +3,6 @@
 use crate::api::{self, Handle, NO_REGISTERS};
 use crate::changes::{Changes, Step};
 use crate::cpus::running;
-use crate::observe::hits::{AccessFilter, Kind, RawHit};
-use crate::observe::instructions::InstructionSet;
-use crate::observe::job::Job;
-use crate::observe::probe_messages::Reason;
 use crate::processes::{Origin, with_shift};
 use crate::qemu::Qemu;
 use crate::{Hits, probe};
@@ -15,6 +11,10 @@ use alloc::vec::Vec;
 use core::cell::Cell;
 use core::ffi::{c_int, c_uint, c_void};
 use core::ptr::{self, null_mut};
+use heddle_observe::hits::{AccessFilter, Kind, RawHit};
+use heddle_observe::instructions::InstructionSet;
+use heddle_observe::job::Job;
+use heddle_observe::probe_messages::Reason;
 
 const PAGE: u64 = 4096;
 /// The size of the largest access.

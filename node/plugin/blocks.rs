@@ -7,16 +7,6 @@
 use crate::api::{self, Handle, READS_REGISTERS};
 use crate::cpus::running;
 use crate::internals::Internals;
-use crate::observe::call_tree::CallTree;
-use crate::observe::code_pages::PAGE;
-use crate::observe::counts::{Executed, SpanCounts};
-use crate::observe::cursor::Cursor;
-use crate::observe::hits::{Kind, RawHit};
-use crate::observe::instructions::{Exit, InstructionSet};
-use crate::observe::job::{FunctionAt, Goal, Job, NO_FUNCTION, SpanFacts};
-use crate::observe::races::{Continuation, RaceDetector};
-use crate::observe::summary::CallList;
-use crate::observe::trap_log::{self, Logged};
 use crate::processes::{Origin, shift_of_next, with_shift};
 use crate::qemu::Qemu;
 use crate::runtime::GrowingFile;
@@ -27,6 +17,16 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::ffi::{c_uint, c_void};
 use core::ptr::{self, null_mut};
+use heddle_observe::call_tree::CallTree;
+use heddle_observe::code_pages::PAGE;
+use heddle_observe::counts::{Executed, SpanCounts};
+use heddle_observe::cursor::Cursor;
+use heddle_observe::hits::{Kind, RawHit};
+use heddle_observe::instructions::{Exit, InstructionSet};
+use heddle_observe::job::{FunctionAt, Goal, Job, NO_FUNCTION, SpanFacts};
+use heddle_observe::races::{Continuation, RaceDetector};
+use heddle_observe::summary::CallList;
+use heddle_observe::trap_log::{self, Logged};
 
 /// The addresses of a Cortex-M's fault status registers.
 const CFSR: u64 = 0xe000_ed28;

@@ -6,12 +6,12 @@
 
 use crate::api::Instruction;
 use crate::cpus::running;
-use crate::observe::hits::{AccessFilter, Kind, RawHit, Window};
-use crate::observe::job::{Job, SpanFacts};
-use crate::observe::shadow::{Comparison, Ram, Shadow};
 use crate::processes::Origin;
 use crate::qemu::Qemu;
 use alloc::vec::Vec;
+use heddle_observe::hits::{AccessFilter, Kind, RawHit, Window};
+use heddle_observe::job::{Job, SpanFacts};
+use heddle_observe::shadow::{Comparison, Ram, Shadow};
 
 /// The size of the largest range that is compared before every step.
 const SMALL_BYTES_MAX: u64 = 512;

@@ -1,10 +1,10 @@
 //! Reports each block that a recorded guest enters to the tap, which aims interrupts and switches of CPUs at rare code (`tap/chaos.rs`).
 
 use crate::api::{self, Callback, Handle, NO_REGISTERS};
-use crate::observe::operands::Operand;
 use crate::qemu::{Info, Qemu};
 use core::ffi::CStr;
 use core::sync::atomic::{AtomicBool, Ordering};
+use heddle_observe::operands::Operand;
 
 static mut STATE: Option<Reporter> = None;
 

@@ -43,33 +43,6 @@ mod summarizer;
 mod switches;
 mod tracer;
 
-// The node uses the other halves of these modules.
-#[allow(dead_code)]
-#[path = "../src/observe"]
-mod observe {
-    mod branches;
-    pub mod call_tree;
-    #[path = "../../../replay-engine/symbols/src/code_pages.rs"]
-    pub mod code_pages;
-    pub mod counts;
-    pub mod cursor;
-    pub mod entries;
-    pub mod hits;
-    pub mod instructions;
-    pub mod job;
-    pub mod operands;
-    pub mod probe_messages;
-    pub mod races;
-    pub mod ranges;
-    pub mod shadow;
-    #[path = "../../../proto/src/query/stack_rules.rs"]
-    pub mod stack_rules;
-    pub mod summary;
-    pub mod trace;
-    pub mod trap_log;
-    pub mod words;
-}
-
 use accesses::Accesses;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -77,11 +50,11 @@ use blocks::Blocks;
 use changes::Changes;
 use core::ffi::{CStr, c_char, c_int, c_void};
 use core::ptr::null_mut;
-use observe::counts::SpanCounts;
-use observe::hits::{HitLog, Window};
-use observe::instructions::InstructionSet;
-use observe::job::{Goal, Job};
-use observe::words::to_words;
+use heddle_observe::counts::SpanCounts;
+use heddle_observe::hits::{HitLog, Window};
+use heddle_observe::instructions::InstructionSet;
+use heddle_observe::job::{Goal, Job};
+use heddle_observe::words::to_words;
 use qemu::{Info, Qemu};
 use races::Races;
 use summarizer::Summarizer;
@@ -111,7 +84,7 @@ extern "C" fn load() {
     }
 }
 
-/// Starts to observe. Returns 0 on success.
+/// Starts to heddle_observe. Returns 0 on success.
 ///
 /// # Safety
 /// `info` must point to QEMU's `qemu_info_t`.

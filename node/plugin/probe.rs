@@ -1,10 +1,6 @@
-//! Holds the guest at each hit, and lets the node read its registers and memory (`observe/probe_messages.rs`).
+//! Holds the guest at each hit, and lets the node read its registers and memory with [messages](heddle_observe::probe_messages).
 
 use crate::cpus::running;
-use crate::observe::call_tree::Switch;
-use crate::observe::hits::{Kind, RawHit, Window, number};
-use crate::observe::job::SpanFacts;
-use crate::observe::probe_messages::{COMMAND_BYTES, Command, PIECE_BYTES, Reason, Reply, Stop};
 use crate::qemu::{Qemu, is_cortex_m_device};
 use crate::registers::Registers;
 use crate::runtime::{self, Pipe};
@@ -13,6 +9,10 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ffi::CStr;
 use core::ptr::null_mut;
+use heddle_observe::call_tree::Switch;
+use heddle_observe::hits::{Kind, RawHit, Window, number};
+use heddle_observe::job::SpanFacts;
+use heddle_observe::probe_messages::{COMMAND_BYTES, Command, PIECE_BYTES, Reason, Reply, Stop};
 
 const FILTER_SLOTS: usize = 4096;
 

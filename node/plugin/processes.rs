@@ -4,10 +4,10 @@
 //! upper bits of an address therefore come from the CPU. They are never stale, because QEMU chains only blocks of one page.
 
 use crate::api::Instruction;
-use crate::observe::code_pages::{PAGE, is_user_address};
-use crate::observe::hits::RawHit;
-use crate::observe::job::Job;
 use crate::qemu::Qemu;
+use heddle_observe::code_pages::{PAGE, is_user_address};
+use heddle_observe::hits::RawHit;
+use heddle_observe::job::Job;
 
 const RECENT_PAGES: usize = 256;
 

@@ -7,14 +7,14 @@ pub mod counter;
 
 use crate::api::Array;
 use crate::api::{Handle, Named, symbol};
-use crate::observe::hits::number;
-use crate::observe::job::SpanFacts;
 use crate::runtime;
 use alloc::vec::Vec;
 use core::cell::{Cell, OnceCell};
 use core::ffi::{CStr, c_char, c_uint};
 use core::sync::atomic::AtomicU64;
 use counter::Counter;
+use heddle_observe::hits::number;
+use heddle_observe::job::SpanFacts;
 
 const PC_NAMES: [&CStr; 3] = [c"pc", c"rip", c"eip"];
 

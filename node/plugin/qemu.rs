@@ -7,10 +7,6 @@ use crate::api::{
     qemu_plugin_tb_n_insns, symbol,
 };
 use crate::internals::{Internals, RunStateCallback};
-use crate::observe::hits::number;
-use crate::observe::instructions::InstructionSet;
-use crate::observe::job::SpanFacts;
-use crate::observe::operands::{ArmState, Operand, operand};
 use crate::public_api::PublicApi;
 use crate::registers::{self, Access};
 use alloc::boxed::Box;
@@ -20,6 +16,10 @@ use core::cell::Cell;
 use core::ffi::{CStr, c_char, c_int};
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicU64, Ordering};
+use heddle_observe::hits::number;
+use heddle_observe::instructions::InstructionSet;
+use heddle_observe::job::SpanFacts;
+use heddle_observe::operands::{ArmState, Operand, operand};
 
 /// The start of `qemu_info_t`.
 #[repr(C)]

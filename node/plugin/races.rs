@@ -3,12 +3,12 @@
 
 use crate::api::{self, Handle, NO_REGISTERS, READS, WRITES};
 use crate::blocks;
-use crate::observe::operands::Operand;
-use crate::observe::races::Access;
 use crate::qemu::{self, Identity, Qemu};
 use alloc::boxed::Box;
 use core::ffi::{c_uint, c_void};
 use core::ptr::{self, null_mut};
+use heddle_observe::operands::Operand;
+use heddle_observe::races::Access;
 
 static mut STATE: *mut Races = null_mut();
 

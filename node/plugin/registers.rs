@@ -7,7 +7,6 @@ mod qemu_7;
 use crate::api::Array;
 use crate::api::{Handle, Named, symbol};
 use crate::internals::Internals;
-use crate::observe::instructions::InstructionSet;
 use crate::public_api::PublicApi;
 use crate::runtime;
 use alloc::collections::BTreeMap;
@@ -18,6 +17,7 @@ use core::ffi::{CStr, c_char, c_int};
 use core::mem::transmute;
 use core::slice::from_raw_parts;
 use core::sync::atomic::{AtomicUsize, Ordering};
+use heddle_observe::instructions::InstructionSet;
 
 /// The values of `gdb_read_register` in the class of a CPU.
 const CORE_READERS: [&CStr; 4] = [

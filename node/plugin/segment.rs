@@ -1,12 +1,12 @@
 //! The parts into which the plugin splits a translated block.
 
 use crate::api::Instruction;
-use crate::observe::instructions::{Exit, InstructionSet};
-use crate::observe::races::Continuation;
 use crate::processes::Origin;
 use crate::qemu::Qemu;
 use alloc::boxed::Box;
 use core::cell::Cell;
+use heddle_observe::instructions::{Exit, InstructionSet};
+use heddle_observe::races::Continuation;
 
 /// The distance within which a branch that has never been taken is assumed to stay.
 const BRANCH_BYTES: u64 = 256;
@@ -109,7 +109,7 @@ impl Segment {
         }
     }
 
-    /// Returns the [addresses](crate::observe::entries::Resumption) at which the guest may continue if a trap follows the
+    /// Returns the [addresses](heddle_observe::entries::Resumption) at which the guest may continue if a trap follows the
     /// first `count` instructions. Returns `None` for an empty segment.
     pub fn resumption(&self, count: usize, is_exception: bool, set: InstructionSet) -> Option<[u64; 2]> {
         let last = self.sizes.len().checked_sub(1)?;

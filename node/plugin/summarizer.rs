@@ -7,14 +7,14 @@ mod page;
 
 use crate::api::{self, Handle, NO_REGISTERS};
 use crate::cpus::running;
-use crate::observe::hits::{Kind, RawHit};
-use crate::observe::job::{SpanFacts, Variables};
-use crate::observe::ranges::{PAGE, WORD};
-use crate::observe::summary::{KERNEL_HALF, Summary};
 use crate::qemu::Qemu;
 use alloc::vec::Vec;
 use core::ffi::{c_int, c_uint, c_void};
 use core::ptr::{self, null_mut};
+use heddle_observe::hits::{Kind, RawHit};
+use heddle_observe::job::{SpanFacts, Variables};
+use heddle_observe::ranges::{PAGE, WORD};
+use heddle_observe::summary::{KERNEL_HALF, Summary};
 use page::{Location, VariablePage};
 
 const RECENT_PAGES: usize = 4096;

@@ -1,4 +1,4 @@
-//! Writes the [trace](crate::observe::trace) with which a hunt compares two QEMU builds.
+//! Writes the [trace](heddle_observe::trace) with which a hunt compares two QEMU builds.
 //!
 //! Every instruction calls the tracer, so the trace does not depend on how a build divides the code into blocks. The
 //! tracer never splits a block, because that would hide the bugs of QEMU's optimizer.
@@ -8,10 +8,6 @@ mod x86;
 
 use crate::api::{self, Callback, Handle, NO_REGISTERS, PAGE, READS, READS_REGISTERS, WRITES};
 use crate::cpus::running;
-use crate::observe::hits::Window;
-use crate::observe::instructions::InstructionSet;
-use crate::observe::job::SpanFacts;
-use crate::observe::trace::{self, Access, FILE_BYTES, HEADER_BYTES, RECORDS_BYTES_MAX, Record};
 use crate::qemu::Qemu;
 use crate::registers::Registers;
 use crate::runtime;
@@ -22,6 +18,10 @@ use core::cell::Cell;
 use core::ffi::{CStr, c_uint, c_void};
 use core::ptr::{self, null_mut};
 use cpu_state::CpuState;
+use heddle_observe::hits::Window;
+use heddle_observe::instructions::InstructionSet;
+use heddle_observe::job::SpanFacts;
+use heddle_observe::trace::{self, Access, FILE_BYTES, HEADER_BYTES, RECORDS_BYTES_MAX, Record};
 
 const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 

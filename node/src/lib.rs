@@ -13,9 +13,6 @@
 //! | all other modules | small types that the layers above share |
 #![forbid(unsafe_code)]
 
-// The modules that the QEMU plugin shares cannot use `std`.
-extern crate alloc;
-
 pub mod archive;
 pub mod backend;
 pub mod blocks;

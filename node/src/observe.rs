@@ -1,34 +1,11 @@
 //! Observations: replays of a span that collect hits or a profile. Both emulators take a [`Job`] and return
 //! [`Observed`].
-//!
-//! The submodules hold the logic that both emulators share. The QEMU plugin in `node/plugin` includes them too, so
-//! they use only `core` and `alloc`.
 
-mod branches;
-pub mod call_tree;
-pub mod counts;
-pub mod cursor;
-pub mod entries;
-pub mod hits;
-pub mod instructions;
-pub mod job;
-pub mod operands;
-pub mod probe_messages;
-pub mod races;
-pub mod ranges;
-pub mod shadow;
-pub mod summary;
-pub mod trace;
-pub mod trap_log;
-mod words;
-
-use counts::SpanCounts;
+use heddle_observe::counts::SpanCounts;
+use heddle_observe::instructions::{Exit, InstructionSet};
+use heddle_observe::{hits, summary};
 use heddle_proto::Verdict;
-use heddle_proto::query::stack_rules;
-use heddle_symbols::code_pages;
 use heddle_symbols::{Architecture, Backtrace, Cpu, Stack, Symbols};
-use instructions::{Exit, InstructionSet};
-pub use job::Job;
 use std::fs::File;
 use std::ops::Range;
 

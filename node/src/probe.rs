@@ -11,11 +11,11 @@ pub mod task_log;
 
 use crate::error::QueryError;
 use crate::guest_symbols::GuestSymbols;
-use crate::observe::call_tree::Switch;
-use crate::observe::hits::{Kind, RawHit, Window, overlap};
 use address_space::{AddressSpace, KernelOnly};
 use anyhow::{Result, bail};
 use backtrace::AtHit;
+use heddle_observe::call_tree::Switch;
+use heddle_observe::hits::{Kind, RawHit, Window, overlap};
 use heddle_proto::query::values::HitValues;
 use heddle_symbols::{
     Architecture, Expression, Guest, Load, Missing, NoGuest, Process, Register, ReturnPoint, Symbols,

@@ -6,14 +6,14 @@ mod memory;
 pub mod moment;
 pub mod profile;
 pub mod race;
-#[doc(hidden)]
-pub mod stack_rules;
 mod stitch;
 mod symbol_file;
 pub mod tasks;
 pub mod values;
 
 pub use frame::{Frame, Hex};
+#[doc(hidden)]
+pub use heddle_stacks as stack_rules;
 pub use memory::{
     InvalidCode, InvalidMemory, MemoryBase, MemoryRef, check_code, parse_number, split_file, split_line,
 };

@@ -5,8 +5,6 @@
 //! If it has expected another one there, the observation fails.
 
 use crate::api::{self, Handle, Instruction, NO_REGISTERS, WRITES, symbol};
-use crate::observe::instructions::without_x86_prefixes;
-use crate::observe::job::SpanFacts;
 use crate::runtime;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -14,6 +12,8 @@ use core::cell::Cell;
 use core::ffi::{CStr, c_int, c_uint, c_void};
 use core::ptr::{self, null_mut};
 use core::sync::atomic::{AtomicU64, Ordering};
+use heddle_observe::instructions::without_x86_prefixes;
+use heddle_observe::job::SpanFacts;
 
 /// `QEMU_PLUGIN_INLINE_ADD_U64`.
 const ADD: c_int = 0;

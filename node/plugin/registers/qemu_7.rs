@@ -3,12 +3,12 @@
 
 use super::{Array, Named, Reader, numbered};
 use crate::api::{Handle, symbol};
-use crate::observe::instructions::InstructionSet;
 use alloc::ffi::CString;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ffi::{CStr, c_char, c_int, c_uint, c_void};
 use core::slice::from_raw_parts;
+use heddle_observe::instructions::InstructionSet;
 
 /// The number of words of a `CPUState` among which `env_ptr` lies.
 const STATE_WORDS: usize = 128;

@@ -1,10 +1,10 @@
 //! Tracks the reads and writes of one page that holds variables.
 
-use crate::observe::hits::RawHit;
-use crate::observe::ranges::{PAGE, WORD};
-use crate::observe::summary::{KERNEL_HALF, Summary};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
+use heddle_observe::hits::RawHit;
+use heddle_observe::ranges::{PAGE, WORD};
+use heddle_observe::summary::{KERNEL_HALF, Summary};
 
 /// The number of stores after which a word ceases to be listed, so that its stores become fast again.
 const STORES_MAX: u32 = 128;

@@ -3,14 +3,14 @@
 use super::x86::X86State;
 use super::{Output, Site};
 use crate::api::Named;
-use crate::observe::hits::number;
-use crate::observe::instructions::{InstructionSet, without_x86_prefixes};
-use crate::observe::trace::{REGISTER_BYTES_MAX, Record};
 use crate::qemu::Qemu;
 use crate::registers::{Registers, numbered};
 use alloc::borrow::ToOwned;
 use alloc::vec::Vec;
 use core::ffi::c_void;
+use heddle_observe::hits::number;
+use heddle_observe::instructions::{InstructionSet, without_x86_prefixes};
+use heddle_observe::trace::{REGISTER_BYTES_MAX, Record};
 
 /// Arm's bits for IT blocks and branch targets, which QEMU updates only between blocks.
 const ARM_LAZY_BITS: u32 = 0x0600_fc00;

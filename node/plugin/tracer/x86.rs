@@ -5,11 +5,11 @@
 
 use super::Site;
 use crate::api::{Handle, Named, symbol};
-use crate::observe::instructions::without_x86_prefixes;
 use crate::qemu::Qemu;
 use crate::registers::Registers;
 use alloc::vec::Vec;
 use core::ffi::{c_int, c_void};
+use heddle_observe::instructions::without_x86_prefixes;
 
 /// The part of a CPU object in which its registers lie.
 const CPU_BYTES_MAX: usize = 64 << 10;

@@ -1,9 +1,9 @@
 //! Finds the accesses of the built-in machine to a range of memory.
 
 use super::hits::{Hits, hit_at};
-use crate::observe::Job;
-use crate::observe::hits::{AccessFilter, Kind, RawHit, number};
-use crate::observe::shadow::{Comparison, Ram, SHADOW_BYTES_MAX, Shadow};
+use heddle_observe::hits::{AccessFilter, Kind, RawHit, number};
+use heddle_observe::job::Job;
+use heddle_observe::shadow::{Comparison, Ram, SHADOW_BYTES_MAX, Shadow};
 use heddle_replay_engine::machine::hart::Trap;
 use heddle_replay_engine::machine::observe::{AccessKind, Interest, MemoryAccess, Observer, Watch};
 use heddle_replay_engine::machine::{Machine, RAM_BASE, ram::PAGE};

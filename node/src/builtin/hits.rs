@@ -1,13 +1,13 @@
 //! Collects the hits of the built-in machine's observers, and lets a probe inspect the machine at each.
 
 use super::shifts::Shifts;
-use crate::observe::Job;
-use crate::observe::call_tree::Switch;
-use crate::observe::hits::{HitLog, Kind, RawHit};
 use crate::probe::Probe;
+use heddle_observe::call_tree::Switch;
+use heddle_observe::code_pages::PAGE;
+use heddle_observe::hits::{HitLog, Kind, RawHit};
+use heddle_observe::job::Job;
 use heddle_replay_engine::machine::observe::Interest;
 use heddle_replay_engine::machine::{Machine, MemoryView};
-use heddle_symbols::code_pages::PAGE;
 use heddle_symbols::{Architecture, Guest, NoGuest, Register};
 use std::sync::{Arc, mpsc};
 

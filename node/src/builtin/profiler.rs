@@ -2,18 +2,17 @@
 
 use super::hits::{Hits, hit_at};
 use super::shifts::Shifts;
-use crate::observe::Job;
-use crate::observe::call_tree::{CallTree, Switch};
-use crate::observe::counts::{Executed, SpanCounts};
-use crate::observe::cursor::Cursor;
-use crate::observe::hits::{Kind, RawHit};
-use crate::observe::instructions::Exit;
-use crate::observe::job::{FunctionAt, Goal, NO_FUNCTION};
-use crate::observe::summary::CallList;
+use heddle_observe::call_tree::{CallTree, Switch};
+use heddle_observe::code_pages::PAGE;
+use heddle_observe::counts::{Executed, SpanCounts};
+use heddle_observe::cursor::Cursor;
+use heddle_observe::hits::{Kind, RawHit};
+use heddle_observe::instructions::Exit;
+use heddle_observe::job::{FunctionAt, Goal, Job, NO_FUNCTION};
+use heddle_observe::summary::CallList;
 use heddle_replay_engine::machine::Machine;
 use heddle_replay_engine::machine::hart::Trap;
 use heddle_replay_engine::machine::observe::{BlockExit, ExecutedBlock, Interest, Observer};
-use heddle_symbols::code_pages::PAGE;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, mpsc};
 

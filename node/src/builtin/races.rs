@@ -1,9 +1,9 @@
 //! Passes the accesses and traps of the built-in machine to the race detector.
 
 use super::hits::{HitWriter, Hits, hit_at};
-use crate::observe::hits::Kind;
-use crate::observe::operands::{self, Operand};
-use crate::observe::races::{Access, Continuation, RaceDetector};
+use heddle_observe::hits::Kind;
+use heddle_observe::operands::{self, Operand};
+use heddle_observe::races::{Access, Continuation, RaceDetector};
 use heddle_replay_engine::machine::hart::{Trap, status};
 use heddle_replay_engine::machine::observe::{
     AccessKind, BlockExit, ExecutedBlock, Interest, MemoryAccess, Observer, Watch,

@@ -1,7 +1,7 @@
-//! Finds the [shifts](heddle_symbols::code_pages) of the code that the built-in machine runs.
+//! Finds the [shifts](heddle_observe::code_pages) of the code that the built-in machine runs.
 
+use heddle_observe::code_pages::{CodePages, PAGE};
 use heddle_replay_engine::machine::{Machine, RAM_BASE};
-use heddle_symbols::code_pages::{CodePages, PAGE};
 use std::collections::BTreeMap;
 
 /// The shifts of the pages that each hart has used since the last trap. A process needs a trap to change its mappings.

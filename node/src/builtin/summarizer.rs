@@ -1,9 +1,9 @@
 //! Derives the facts about memory in a span's summary from the built-in machine's footprint.
 
-use crate::observe::hits::{Kind, RawHit};
-use crate::observe::job::Variables;
-use crate::observe::ranges::{PAGE, Ranges};
-use crate::observe::summary::{KERNEL_HALF, Summary};
+use heddle_observe::hits::{Kind, RawHit};
+use heddle_observe::job::Variables;
+use heddle_observe::ranges::{PAGE, Ranges};
+use heddle_observe::summary::{KERNEL_HALF, Summary};
 use heddle_replay_engine::machine::footprint::{Footprint, Store};
 use heddle_replay_engine::machine::ram::WrittenWords;
 use heddle_replay_engine::machine::{Machine, RAM_BASE};

@@ -1,9 +1,9 @@
 //! Unwinds the stack at a hit, and explains the frames of a Linux process that have no names.
 
-use crate::observe::hits::{Kind, RawHit, overlap};
+use heddle_observe::code_pages::{PAGE, is_user_address};
+use heddle_observe::hits::{Kind, RawHit, overlap};
 use heddle_proto::query::Frame;
 use heddle_proto::query::values::{HitValues, Overwritten};
-use heddle_symbols::code_pages::{PAGE, is_user_address};
 use heddle_symbols::{Architecture, Area, Backtrace, CortexM, Cpu, Guest, Register, Symbols, Tasks};
 
 /// The maximum size of a frame whose saved return address is searched for.

@@ -2,8 +2,8 @@
 
 use crate::error::QueryError;
 use crate::guest_symbols::GuestSymbols;
-use crate::observe::hits::RawHit;
-use crate::observe::job::Goal;
+use heddle_observe::hits::RawHit;
+use heddle_observe::job::Goal;
 use heddle_proto::query::values::ValueRequest;
 use heddle_symbols::{Architecture, Expression, ExpressionError, Globals, Missing, Scope, Tasks, split_list};
 use std::collections::BTreeMap;

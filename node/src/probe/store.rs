@@ -1,7 +1,7 @@
 //! Keeps the hits of a probe in a temporary file. Calls return in any order, so each hit first reserves its position.
 
-use crate::observe::hits::{RawHit, Window};
 use anyhow::{Context, Result};
+use heddle_observe::hits::{RawHit, Window};
 use heddle_proto::query::values::HitValues;
 use std::fs::File;
 use std::ops::Range;
@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 /// The maximum number and total size of the hits in one span. The search fails if there are more.
-const HITS_MAX: usize = crate::observe::hits::SPAN_HITS_MAX as usize;
+const HITS_MAX: usize = heddle_observe::hits::SPAN_HITS_MAX as usize;
 const BYTES_MAX: u64 = 8 << 30;
 
 /// The hits of one span, with their values.

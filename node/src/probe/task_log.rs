@@ -1,8 +1,8 @@
 //! Lists the switches between tasks in one span, and numbers the tasks for the call tree.
 
 use crate::error::QueryError;
-use crate::observe::call_tree::Switch;
-use crate::observe::hits::{Kind, RawHit};
+use heddle_observe::call_tree::Switch;
+use heddle_observe::hits::{Kind, RawHit};
 use heddle_proto::query::tasks::{FIRST_TASK, SpanTasks, Task, TaskRequest, TaskSwitch};
 use heddle_symbols::{Guest, NextTask, Tasks};
 use std::collections::{BTreeMap, HashMap};

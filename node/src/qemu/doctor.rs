@@ -7,14 +7,13 @@ mod recording;
 pub mod results;
 
 use crate::error::Inconclusive;
-use crate::observe::Job;
-use crate::observe::hits::{AccessFilter, RawHit, Window};
-use crate::observe::job::Goal;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::observe::observe;
 use crate::qemu::process::device_log::SYMBOLS_REMEDY;
 use crate::qemu::self_test::SelfTest;
 use anyhow::{Context, Result, anyhow, ensure};
+use heddle_observe::hits::{AccessFilter, RawHit, Window};
+use heddle_observe::job::{Goal, Job};
 use heddle_qemu::tap_record::TapRecord;
 use recording::{CannotStart, TestRecording, control, record, verify};
 use std::io::Read;

@@ -4,7 +4,6 @@ mod machine;
 
 use crate::blocks::BlockCache;
 use crate::error::QueryError;
-use crate::observe::hits::Kind;
 use crate::observe::{self, Moment};
 use crate::qemu::debug;
 use crate::qemu::install::builds::QemuBuild;
@@ -15,6 +14,7 @@ use crate::qemu::span::{Overlay, QemuSpan};
 use crate::qemu::stepper::{Reached, Stepper};
 use crate::qemu::stopped::Target;
 use anyhow::{Result, anyhow, bail, ensure};
+use heddle_observe::hits::Kind;
 use heddle_proto::QemuSpec;
 use heddle_qemu::capabilities::{Capabilities, Quirk};
 use heddle_replay_engine::page_tree::{BlockSource, PageTree};
@@ -211,7 +211,7 @@ impl Paused {
             .iter()
             .filter(|(path, _)| path.ends_with("v7m.other_sp"))
             .nth(self.stepper.cpu() as usize)?;
-        Some(observe::hits::number(bytes, true))
+        Some(heddle_observe::hits::number(bytes, true))
     }
 
     /// Returns the current instruction set, and its general registers by their DWARF numbers.

@@ -3,9 +3,9 @@
 pub(super) mod link;
 
 use super::stopped::{Stopped, Target};
-use crate::observe::probe_messages::{Command, Reason, Reply, Stop};
 use crate::probe::Probe;
 use anyhow::{Context, Result};
+use heddle_observe::probe_messages::{Command, Reason, Reply, Stop};
 use heddle_proto::Manifest;
 use heddle_symbols::ReturnPoint;
 use link::Link;

@@ -1,8 +1,8 @@
 //! Reads the registers and the virtual memory of a CPU that QEMU has stopped, through the plugin or the gdb server.
 
 use super::target::{architecture, can_translate, is_cortex_m};
-use crate::observe::hits::number;
-use crate::observe::probe_messages::{COMMAND_BYTES, Command, PIECE_BYTES, Reply};
+use heddle_observe::hits::number;
+use heddle_observe::probe_messages::{COMMAND_BYTES, Command, PIECE_BYTES, Reply};
 use heddle_proto::Manifest;
 use heddle_symbols::Architecture::{self, *};
 use heddle_symbols::{Guest, Register, Translation};

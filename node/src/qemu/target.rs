@@ -1,6 +1,6 @@
 //! Derives facts about a guest's CPU from QEMU's target and machine type.
 
-use crate::observe::instructions::InstructionSet;
+use heddle_observe::instructions::InstructionSet;
 use heddle_proto::Manifest;
 use heddle_proto::qemu::QemuSpec;
 use heddle_qemu::capabilities::{Capabilities, Quirk, arch_of_build};

@@ -3,7 +3,7 @@
 use super::trap_cause;
 use crate::backend::Recording;
 use crate::guest_symbols::GuestSymbols;
-use crate::observe::hits::{Kind, RawHit};
+use heddle_observe::hits::{Kind, RawHit};
 use heddle_proto::Manifest;
 use heddle_proto::query::{Answer, Frame, Hex, Hit, HitKind};
 use heddle_proto::units::grouped;

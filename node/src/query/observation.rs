@@ -5,13 +5,13 @@ use crate::control::Control;
 use crate::error::BrokenSnapshot;
 use crate::error::QueryError;
 use crate::guest_symbols::GuestSymbols;
-use crate::observe::hits::Window;
-use crate::observe::job::{Goal, Variables};
-use crate::observe::ranges::{PAGE, Ranges, WORD};
-use crate::observe::{Job, Observed};
+use crate::observe::Observed;
 use crate::probe::Probe;
 use crate::qemu::process::device_log::SYMBOLS_REMEDY;
 use anyhow::{Result, bail};
+use heddle_observe::hits::Window;
+use heddle_observe::job::{Goal, Job, Variables};
+use heddle_observe::ranges::{PAGE, Ranges, WORD};
 use heddle_proto::v1;
 use std::ops::Range;
 use std::sync::Arc;
@@ -67,7 +67,7 @@ fn functions(symbols: &GuestSymbols) -> Vec<[u64; 2]> {
     symbols.table.function_ranges().map(|range| [range.start, range.end]).collect()
 }
 
-/// Returns the note for an observation that [lacks QEMU's internals](crate::observe::counts::SpanCounts::lacks_internals).
+/// Returns the note for an observation that [lacks QEMU's internals](heddle_observe::counts::SpanCounts::lacks_internals).
 pub(super) fn note_without_symbols(loss: &str) -> String {
     format!("this QEMU has no symbols, so {loss}; {SYMBOLS_REMEDY}")
 }

@@ -9,13 +9,13 @@ use crate::backend::Recording;
 use crate::control::Control;
 use crate::guest_symbols::GuestSymbols;
 use crate::observe::Moment;
-use crate::observe::hits::{Kind, RawHit, Window, overlap};
-use crate::observe::instructions::InstructionSet;
-use crate::observe::job::Goal;
-use crate::observe::races::is_marked;
 use crate::qemu::target::instruction_set;
 use anyhow::Result;
 use heddle_link::boxed;
+use heddle_observe::hits::{Kind, RawHit, Window, overlap};
+use heddle_observe::instructions::InstructionSet;
+use heddle_observe::job::Goal;
+use heddle_observe::races::is_marked;
 use heddle_proto::query::race::{Race, RaceKind, RaceSearch, RaceStep};
 use heddle_proto::query::{Answer, HITS_PER_ANSWER};
 use heddle_proto::{Verdict, v1};
@@ -27,7 +27,7 @@ const RACES_MAX: usize = 1000;
 /// The maximum number of races in a span that get backtraces.
 const UNWOUND_MAX: usize = 20;
 
-/// The occurrences of one race or interruption. Each is a group of hits, as [`crate::observe::races`] describes.
+/// The occurrences of one race or interruption. Each is a group of hits, as [`heddle_observe::races`] describes.
 pub(super) struct Occurrences {
     pub(super) first: Vec<RawHit>,
     pub(super) last: Vec<RawHit>,

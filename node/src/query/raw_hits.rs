@@ -1,8 +1,8 @@
 //! Reads the file in which an observation has stored its hits.
 
 use crate::error::QueryError;
-use crate::observe::hits::{RawHit, SPAN_HITS_MAX};
 use anyhow::{Context, Result, bail};
+use heddle_observe::hits::{RawHit, SPAN_HITS_MAX};
 use heddle_proto::query::HITS_PER_ANSWER;
 use heddle_proto::units::grouped;
 use std::fs::File;

@@ -2,14 +2,14 @@
 
 use crate::error::QueryError;
 use crate::guest_symbols::GuestSymbols;
-use crate::observe::hits::AccessFilter;
-use crate::observe::instructions::InstructionSet;
-use crate::observe::job::Goal;
-use crate::observe::shadow::SHADOW_BYTES_MAX;
 use crate::probe::plan::Plan;
 use crate::qemu::target::has_quirk;
 use crate::qemu::target::{architecture, can_translate, has_trustzone, instruction_set, is_cortex_m};
 use anyhow::{Result, bail};
+use heddle_observe::hits::AccessFilter;
+use heddle_observe::instructions::InstructionSet;
+use heddle_observe::job::Goal;
+use heddle_observe::shadow::SHADOW_BYTES_MAX;
 use heddle_proto::Manifest;
 use heddle_proto::query::values::ValueRequest;
 use heddle_proto::query::{Frame, MemoryBase, QueryOptions, Subject, split_line};

@@ -1,9 +1,9 @@
 //! Explains the cause of a trap in the terms of the guest's architecture.
 
-use crate::observe::hits::{Kind, RawHit};
-use crate::observe::instructions::InstructionSet;
-use crate::observe::trap_log::X86_SOFTWARE;
 use crate::qemu::target::{instruction_set, is_cortex_m};
+use heddle_observe::hits::{Kind, RawHit};
+use heddle_observe::instructions::InstructionSet;
+use heddle_observe::trap_log::X86_SOFTWARE;
 use heddle_proto::Manifest;
 use heddle_replay_engine::machine::hart::Trap;
 

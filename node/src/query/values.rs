@@ -5,10 +5,10 @@ use super::observation::probe;
 use crate::backend::Recording;
 use crate::bounds::growing_spans_after;
 use crate::control::Control;
-use crate::observe::hits::Window;
-use crate::observe::job::Job;
 use crate::probe::Probe;
 use anyhow::{Context, Result};
+use heddle_observe::hits::Window;
+use heddle_observe::job::Job;
 use heddle_proto::query::{Answer, HITS_PER_ANSWER};
 use heddle_proto::{Verdict, v1};
 

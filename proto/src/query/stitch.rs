@@ -6,8 +6,8 @@
 
 use super::Hex;
 use super::profile::{Function, LineCount, Profile, Stack};
-use super::stack_rules::{DEPTH_MAX, Exit, History, Stacks, Step, Transfer};
 use super::tasks::{FIRST_TASK, SpanTasks, Task, TaskSwitch};
+use heddle_stacks::{DEPTH_MAX, Exit, History, Stacks, Step, Transfer};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 

@@ -9,7 +9,6 @@ extern crate alloc;
 
 mod architecture;
 mod btf;
-pub mod code_pages;
 mod convention;
 mod core_file;
 mod discarded;

@@ -229,7 +229,7 @@ mod tests {
             // Each entry is a pseudo-random number that points into the same 256 KiB.
             let mask = if matches!(architecture, Riscv32 | Riscv64) { 0xffff } else { 0x3_ffff };
             let read = &mut |address: u64, _| {
-                Some(crate::code_pages::hash(&address.to_le_bytes(), [[0, 8]; 4]).unwrap() & mask)
+                Some(heddle_observe::code_pages::hash(&address.to_le_bytes(), [[0, 8]; 4]).unwrap() & mask)
             };
             let table = PageTable::new(architecture, 0x1000, levels);
             for is_upper in [false, true] {

@@ -1,11 +1,11 @@
 //! Gives each Linux program or library its range in the symbol table, and finds it in the memory of a process.
 
 use crate::architecture::Architecture;
-use crate::code_pages::{CodePage, CodePages, PAGE, Parts, hash};
 use crate::value::{Guest, Register, Value};
 use elf::endian::AnyEndian;
 use elf::section::SectionHeader;
 use elf::{ElfBytes, abi};
+use heddle_observe::code_pages::{CodePage, CodePages, PAGE, Parts, hash};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -53,7 +53,7 @@ pub struct Load {
     pub icount: u64,
     /// The address of that instruction in the symbol table.
     pub address: u64,
-    /// The [shift](crate::code_pages) of the program in that process.
+    /// The [shift](heddle_observe::code_pages) of the program in that process.
     pub shift: u64,
 }
 

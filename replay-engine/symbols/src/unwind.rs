@@ -11,11 +11,11 @@ mod cortex_m;
 mod orc;
 
 use crate::architecture::Architecture;
-use crate::code_pages::PAGE;
 use crate::table::Symbols;
 pub use cortex_m::CortexM;
 use cortex_m::is_exception_return;
 use gimli::{CfaRule, RegisterRule};
+use heddle_observe::code_pages::PAGE;
 use heddle_proto::query::{Frame, Hex};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -164,7 +164,7 @@ struct Unwinder<'a> {
     is_guessing: bool,
     /// Whether every frame so far has been unwound by a table.
     is_exact: bool,
-    /// The [shift](crate::code_pages) of each page of a process that has been looked at.
+    /// The [shift](heddle_observe::code_pages) of each page of a process that has been looked at.
     shifts: BTreeMap<u64, u64>,
     /// The value of [`Backtrace::return_slot`] for the current step.
     return_slot: Option<u64>,

@@ -3,13 +3,13 @@
 use super::Side;
 use super::sampling::{advance_both, differing_registers, quiet_icount};
 use super::traces::{self, Difference, Executed, Traces};
-use crate::observe::hits::Window;
-use crate::observe::job::{Goal, Job, SpanFacts};
-use crate::observe::trace::{self, FILE_BYTES, HEADER_BYTES, RECORDS_BYTES_MAX};
 use crate::qemu::observe::{load_failure, span_facts};
 use crate::qemu::plugin::{Plugin, explain_refusal};
 use crate::qemu::stepper::{Reached, Stepper};
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use heddle_observe::hits::Window;
+use heddle_observe::job::{Goal, Job, SpanFacts};
+use heddle_observe::trace::{self, FILE_BYTES, HEADER_BYTES, RECORDS_BYTES_MAX};
 use heddle_proto::qemu::is_other_release;
 use heddle_qemu::capabilities::Quirk;
 use std::fs::File;

@@ -1,7 +1,7 @@
-//! Compares two [traces](crate::observe::trace) instruction by instruction. It uses only the registers and values that
+//! Compares two [traces](heddle_observe::trace) instruction by instruction. It uses only the registers and values that
 //! both have.
 
-use crate::observe::trace::{Access, REGISTER_BYTES_MAX, Record};
+use heddle_observe::trace::{Access, REGISTER_BYTES_MAX, Record};
 use heddle_proto::units::grouped;
 use heddle_qemu::adaptation::fields::RESUME_FLAG;
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,7 +45,7 @@ impl Executed {
 
 /// Returns the bytes after the opcode, if `bytes` would be an `in` or `out` on x86.
 fn port_operand(bytes: &[u8]) -> Option<&[u8]> {
-    match crate::observe::instructions::without_x86_prefixes(bytes) {
+    match heddle_observe::instructions::without_x86_prefixes(bytes) {
         [0xe4..=0xe7 | 0xec..=0xef | 0x6c..=0x6f, operand @ ..] => Some(operand),
         _ => None,
     }

@@ -1,11 +1,11 @@
 //! Reads any register of a paused QEMU through its gdb server, and all of its memory through its monitor.
 
 use super::Paused;
-use crate::observe::probe_messages::{Command, PIECE_BYTES, Reply};
 use crate::paused::PausedMachine;
 use crate::qemu::gdb_registers;
 use crate::qemu::stopped::Stopped;
 use anyhow::{Context, Result, ensure};
+use heddle_observe::probe_messages::{Command, PIECE_BYTES, Reply};
 use heddle_symbols::{Architecture, Backtrace, Guest, Symbols};
 use std::collections::HashMap;
 use std::ops::RangeInclusive;

@@ -1,7 +1,7 @@
 //! The two named pipes between the node and QEMU's plugin. The sandbox allows QEMU no connections.
 
-use crate::observe::probe_messages::{Command, MESSAGE_BYTES_MAX};
 use anyhow::{Context, Result};
+use heddle_observe::probe_messages::{Command, MESSAGE_BYTES_MAX};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use rustix::fd::OwnedFd;
 use rustix::fs::{CWD, Mode, OFlags, mkfifoat, open};

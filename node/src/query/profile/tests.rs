@@ -1,10 +1,10 @@
 //! Checks that the joined profiles of spans equal the profile of one span, wherever an execution is cut.
 
 use super::*;
-use crate::observe::call_tree::{CallTree, Switch};
-use crate::observe::cursor::Cursor;
-use crate::observe::instructions::Exit;
-use crate::observe::job::NO_FUNCTION;
+use heddle_observe::call_tree::{CallTree, Switch};
+use heddle_observe::cursor::Cursor;
+use heddle_observe::instructions::Exit;
+use heddle_observe::job::NO_FUNCTION;
 use heddle_proto::query::tasks::{FIRST_TASK, Task, TaskSwitch};
 use rand::prelude::*;
 

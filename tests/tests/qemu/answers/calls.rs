@@ -1,7 +1,7 @@
 //! Checks that interrupts, switches of threads and snapshots neither add nor hide calls.
 
 use super::{AARCH64, BUILTIN, Board, CORTEX_M, Guest, RISCV64, X86_64, sources};
-use heddle_node::observe::instructions::InstructionSet;
+use heddle_observe::instructions::InstructionSet;
 
 /// The number of calls of each function in `calls.c`.
 const CALLS: usize = 60_000;

@@ -193,7 +193,7 @@ fn memory(steps: &[Executed]) -> Result<[Vec<Item>; 2]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::trace::Access;
+    use heddle_observe::trace::Access;
 
     /// Returns a history of one-byte instructions at these addresses.
     fn history(addresses: &[u64], blamed: usize, traps: &[u64]) -> History {

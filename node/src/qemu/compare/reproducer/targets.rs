@@ -3,10 +3,10 @@
 use super::excerpt::{Excerpt, State};
 use super::item::Role::{Operand, Outcome, Setting, Status};
 use super::item::{Item, Role};
-use crate::observe::hits::number;
-use crate::observe::instructions::InstructionSet;
 use crate::qemu::registers::numbers;
 use anyhow::{Context, Result, ensure};
+use heddle_observe::hits::number;
+use heddle_observe::instructions::InstructionSet;
 
 /// An architecture for which Heddle writes reproducers.
 pub(super) struct Target {

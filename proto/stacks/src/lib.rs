@@ -3,7 +3,9 @@
 //! A node applies them while it replays a span. If they need a caller from before the span, the node reports the
 //! [`Transfer`] instead, and the coordinator applies the same rules to the whole stack.
 //!
-//! The QEMU plugin includes this file, so it uses only `core`.
+//! The QEMU plugin links this crate, so it does not use the standard library.
+#![cfg_attr(not(test), no_std)]
+#![forbid(unsafe_code)]
 
 /// The maximum depth of a stack. A deeper call starts a new stack.
 pub const DEPTH_MAX: u32 = 512;

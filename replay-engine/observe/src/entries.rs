@@ -6,7 +6,7 @@
 //! The trap may also precede the span. The function is then *doubtful*, and a search for its calls repeats the span with
 //! the [`Handover`] of the previous one.
 
-use super::words::{push_list, split_list};
+use crate::words::{push_list, split_list};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 

@@ -3,9 +3,9 @@
 //! The plugin writes a [`Stop`] to one pipe, and then obeys the [`Command`]s from another until it may resume. It answers
 //! each command that asks for something with a [`Reply`]. Every message fits one atomic write.
 
-use super::call_tree::Switch;
-use super::hits::RawHit;
-use super::words::{to_bytes, to_words};
+use crate::call_tree::Switch;
+use crate::hits::RawHit;
+use crate::words::{to_bytes, to_words};
 use alloc::vec::Vec;
 
 /// The size and the alignment of the pieces in which memory is read.

@@ -1,10 +1,10 @@
 //! Describes what an observation collects. The node passes a job to the QEMU plugin as a list of 64-bit words.
 
-use super::code_pages::CodePages;
-use super::entries::{Handover, Resumption};
-use super::hits::{AccessFilter, Window};
-use super::ranges::Ranges;
-use super::words::{push_list, split_list, to_bytes, to_words};
+use crate::code_pages::CodePages;
+use crate::entries::{Handover, Resumption};
+use crate::hits::{AccessFilter, Window};
+use crate::ranges::Ranges;
+use crate::words::{push_list, split_list, to_bytes, to_words};
 use alloc::vec::Vec;
 
 /// The value that stands for the function of code that has no symbol.
@@ -28,9 +28,9 @@ pub enum Goal {
     Handlers,
     /// The first instruction that each of the programs runs at each of its addresses.
     Loads,
-    /// The [races and interruptions](super::races).
+    /// The [races and interruptions](crate::races).
     Races,
-    /// The [trace](super::trace) of the window. If that is empty, only the hash.
+    /// The [trace](crate::trace) of the window. If that is empty, only the hash.
     Trace {
         /// Whether to read the value of each access from memory, because the other build of the hunt must do so.
         reads_values_back: bool,
@@ -64,7 +64,7 @@ pub struct Job {
     pub handover: Handover,
 }
 
-/// The virtual memory on which a [summary](super::summary) has details.
+/// The virtual memory on which a [summary](crate::summary) has details.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Variables {
     /// The pages that hold variables.

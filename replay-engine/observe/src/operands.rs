@@ -1,6 +1,6 @@
 //! Recognizes the instructions that matter for races: those that use the stack, other memory, or a lock.
 
-use super::instructions::InstructionSet;
+use crate::instructions::InstructionSet;
 
 /// The way in which an instruction uses memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! Recognizes the instructions that change the call stack or wait for an interrupt.
 
-pub use super::stack_rules::Exit;
+pub use heddle_stacks::Exit;
 
 /// The instructions that an emulator can execute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,11 +1,11 @@
 //! The profile of one span, and the form in which QEMU's plugin returns it.
 
-use super::entries::Handover;
-use super::instructions::Exit;
-use super::job::NO_FUNCTION;
-use super::stack_rules::Transfer;
-use super::words::{push_list, split_list, to_bytes, to_words};
+use crate::entries::Handover;
+use crate::instructions::Exit;
+use crate::job::NO_FUNCTION;
+use crate::words::{push_list, split_list, to_bytes, to_words};
 use alloc::vec::Vec;
+use heddle_stacks::Transfer;
 
 /// The relation of a node to an earlier node. The kinds other than `Callee` and `Handler` make the node a root, whose
 /// callers are known only when the spans are joined.
@@ -100,7 +100,7 @@ pub struct SpanCounts {
     pub guest_ns: u64,
     /// The guest's time during which all CPUs waited for an interrupt.
     pub idle_ns: u64,
-    /// The [doubtful](super::entries) functions, each with 1 if a caller is unknown. A profile omits them.
+    /// The [doubtful](crate::entries) functions, each with 1 if a caller is unknown. A profile omits them.
     pub doubtful: Vec<[u64; 2]>,
     /// The state for the next span. A profile omits it.
     pub handover: Handover,

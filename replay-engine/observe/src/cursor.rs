@@ -1,7 +1,7 @@
-//! The position of a CPU in the [call tree](super::call_tree), and the way in which it has got there.
+//! The position of a CPU in the [call tree](crate::call_tree), and the way in which it has got there.
 
-use super::job::NO_FUNCTION;
-use super::stack_rules::{DEPTH_MAX, Exit, History, Transfer};
+use crate::job::NO_FUNCTION;
+use heddle_stacks::{DEPTH_MAX, Exit, History, Transfer};
 
 /// The maximum number of deferred transfers per task. Each starts a new subtree.
 pub(super) const DEFERRALS_MAX: u32 = 2 * DEPTH_MAX;

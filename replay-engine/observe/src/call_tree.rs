@@ -1,21 +1,21 @@
 //! Follows the call stack of each CPU through its sequence of basic blocks, and counts instructions by stack.
 //!
-//! The tree needs neither registers nor memory: it applies the [rules](super::stack_rules) to each block's exit. If a
+//! The tree needs neither registers nor memory: it applies the [rules](heddle_stacks) to each block's exit. If a
 //! return finds no caller, the guest has switched threads, and the tree continues at the latest stack of that function.
 //!
 //! If the guest's tasks are known, the tree receives each [`Switch`] instead, and keeps one stack for each task. A
 //! return without a caller then replaces the innermost function.
 
-use super::counts::{FunctionId, Link, Node, SpanCounts};
-use super::cursor::{Cursor, DEFERRALS_MAX, NO_NODE};
-use super::entries::{Entries, Handover, Resumption};
-use super::hits::Window;
-use super::instructions::Exit;
-use super::job::NO_FUNCTION;
-use super::stack_rules::{DEPTH_MAX, History, Stacks, Step, Transfer};
+use crate::counts::{FunctionId, Link, Node, SpanCounts};
+use crate::cursor::{Cursor, DEFERRALS_MAX, NO_NODE};
+use crate::entries::{Entries, Handover, Resumption};
+use crate::hits::Window;
+use crate::instructions::Exit;
+use crate::job::NO_FUNCTION;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use core::cell::Cell;
+use heddle_stacks::{DEPTH_MAX, History, Stacks, Step, Transfer};
 
 /// The maximum depth for code without symbols, in which `longjmp` leaves frames that nothing removes.
 const UNNAMED_DEPTH_MAX: u32 = 448;

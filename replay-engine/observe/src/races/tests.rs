@@ -1,7 +1,7 @@
 //! Tests the race detector with scripts of accesses and traps.
 
 use super::*;
-use crate::observe::hits::Window;
+use crate::hits::Window;
 
 /// Runs a script, and returns the icounts of each race. Each word is one instruction, and its index is its icount and,
 /// times 4, its pc. `r` and `w` access the variable that follows, `cpu1` and `cpu0` switch, `irq` enters a handler, `ret`

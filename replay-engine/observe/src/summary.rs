@@ -7,10 +7,10 @@
 //! only for a *fixed* page, which is one in the kernel's half of the address space or at its own physical address. Any
 //! other page may belong to a process that is mapped only briefly.
 
-use super::hits::{AccessFilter, RawHit, Window};
-use super::job::Goal;
-use super::ranges::{PAGE, Ranges, WORD};
-use super::words::{split_list, to_bytes, to_words};
+use crate::hits::{AccessFilter, RawHit, Window};
+use crate::job::Goal;
+use crate::ranges::{PAGE, Ranges, WORD};
+use crate::words::{split_list, to_bytes, to_words};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
@@ -27,7 +27,7 @@ pub struct Summary {
     pub calls: Vec<RawHit>,
     /// The starts of the functions of which `calls` has only the first and the last call.
     pub frequent_functions: Ranges,
-    /// The starts of the [doubtful](super::entries) functions.
+    /// The starts of the [doubtful](crate::entries) functions.
     pub doubtful_functions: Ranges,
     /// Stores with their whole address, size and value, in order.
     pub last_stores: Vec<RawHit>,

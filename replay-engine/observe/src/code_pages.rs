@@ -2,8 +2,6 @@
 //!
 //! Each program has one range of addresses in the symbol table. A *shift* is the distance from an address in the guest
 //! to the address of the same byte in that table.
-//!
-//! QEMU's plugin includes this file, so it uses only `core` and `alloc`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

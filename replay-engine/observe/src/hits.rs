@@ -1,6 +1,6 @@
 //! Selects and stores the hits of a search while the emulator runs.
 
-use super::words::to_bytes;
+use crate::words::to_bytes;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
@@ -49,7 +49,7 @@ pub struct RawHit {
     pub pc: u64,
     /// The return address of a call, or the handler of a trap.
     pub related: u64,
-    /// The [shift](super::code_pages) of `pc`.
+    /// The [shift](crate::code_pages) of `pc`.
     pub pc_shift: u64,
     /// The shift of the return address of a call.
     pub related_shift: u64,

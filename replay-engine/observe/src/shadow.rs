@@ -3,7 +3,7 @@
 //! The copy belongs to the RAM behind an address. If the address moves to other RAM, as it does when the guest switches
 //! processes, the copy starts again. While the address is not mapped, the copy waits for that RAM to come back.
 
-use super::hits::{AccessFilter, Kind, RawHit, Window, number};
+use crate::hits::{AccessFilter, Kind, RawHit, Window, number};
 use alloc::vec::Vec;
 
 /// The size of the largest range that gets a copy.

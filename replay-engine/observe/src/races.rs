@@ -16,8 +16,8 @@
 //!
 //! The first hit of a group may have a mark; see [`is_marked`].
 
-use super::hits::{HitLog, Kind, RawHit, overlap};
-use super::operands::Operand;
+use crate::hits::{HitLog, Kind, RawHit, overlap};
+use crate::operands::Operand;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 

@@ -1,7 +1,7 @@
 //! Decodes the targets of direct jumps, branches and calls.
 
-use super::hits::number;
-use super::instructions::InstructionSet;
+use crate::hits::number;
+use crate::instructions::InstructionSet;
 
 impl InstructionSet {
     /// Returns whether the instruction in `bytes` leads directly to this distance from its own start. On Arm,
