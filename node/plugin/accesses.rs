@@ -3,6 +3,7 @@
 use crate::api::{self, Handle, NO_REGISTERS};
 use crate::changes::{Changes, Step};
 use crate::cpus::running;
+use crate::global::Global;
 use crate::processes::{Origin, with_shift};
 use crate::qemu::Qemu;
 use crate::{Hits, probe};
@@ -10,7 +11,7 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::cell::Cell;
 use core::ffi::{c_int, c_uint, c_void};
-use core::ptr::{self, null_mut};
+use core::ptr;
 use heddle_observe::hits::{AccessFilter, Kind, RawHit};
 use heddle_observe::instructions::InstructionSet;
 use heddle_observe::job::Job;
@@ -20,7 +21,8 @@ const PAGE: u64 = 4096;
 /// The size of the largest access.
 const ACCESS_BYTES_MAX: u64 = 16;
 
-static mut STATE: *mut Accesses = null_mut();
+// SAFETY: only QEMU's callbacks use it.
+pub static ACCESSES: Global<Accesses> = unsafe { Global::new() };
 
 /// An instruction of a translated block. It is never freed, because QEMU does not say when it discards a block.
 struct Site {
@@ -50,16 +52,9 @@ pub struct Accesses {
     pending_end: u64,
 }
 
-pub fn start(accesses: &'static mut Accesses) {
+pub fn start(accesses: Accesses) {
     accesses.qemu.on_run_state(run_state_changed);
-    // SAFETY: QEMU calls the plugin on one thread at a time.
-    unsafe { STATE = accesses };
-}
-
-#[inline(always)]
-pub fn state() -> Option<&'static mut Accesses> {
-    // SAFETY: QEMU calls the plugin on one thread at a time, and each callback gets the state only once.
-    unsafe { STATE.as_mut() }
+    ACCESSES.set(accesses);
 }
 
 impl Accesses {
@@ -218,36 +213,39 @@ fn flush(pending: &mut Vec<(RawHit, &'static Cell<bool>)>, hits: &mut Hits) {
 
 /// Copies the memory before the first event of the span, and compares it after the last.
 extern "C" fn run_state_changed(_: *mut c_void, is_running: bool, _: c_int) {
-    let Some(accesses) = state() else { return };
-    let Some(internals) = accesses.qemu.internals() else { return };
-    if accesses.has_started {
-        accesses.compare(internals.paused_icount());
-    } else if is_running {
-        accesses.has_started = true;
-        accesses.changes.start(&accesses.qemu);
-    }
+    ACCESSES.with(|accesses| {
+        let Some(internals) = accesses.qemu.internals() else { return };
+        if accesses.has_started {
+            accesses.compare(internals.paused_icount());
+        } else if is_running {
+            accesses.has_started = true;
+            accesses.changes.start(&accesses.qemu);
+        }
+    });
 }
 
 extern "C" fn stepping(_: c_uint, site: *mut c_void) {
-    let Some(accesses) = state() else { return };
-    // SAFETY: `instrument` registered this pointer.
-    let site: &Site = unsafe { &*site.cast() };
-    if accesses.changes.is_due(&accesses.qemu) {
-        let left = site.left + u64::from(site.has_doubtful_run.is_some_and(Cell::get));
-        accesses.compare(accesses.qemu.icount_after_block(left).saturating_sub(left));
-    }
-    accesses.changes.begin(site.step, site.origin, &accesses.qemu);
+    ACCESSES.with(|accesses| {
+        // SAFETY: `instrument` registered this pointer.
+        let site: &Site = unsafe { &*site.cast() };
+        if accesses.changes.is_due(&accesses.qemu) {
+            let left = site.left + u64::from(site.has_doubtful_run.is_some_and(Cell::get));
+            accesses.compare(accesses.qemu.icount_after_block(left).saturating_sub(left));
+        }
+        accesses.changes.begin(site.step, site.origin, &accesses.qemu);
+    });
 }
 
 extern "C" fn accessed(_: c_uint, access: u32, address: u64, site: *mut c_void) {
-    let Some(accesses) = state() else { return };
-    // This test runs for every access of the guest, and passes a few that do not overlap the range.
-    let (start, bytes) = accesses.extent;
-    let distance = address.wrapping_sub(start).wrapping_add(ACCESS_BYTES_MAX) & accesses.compared_bits;
-    if distance < bytes.saturating_add(ACCESS_BYTES_MAX) {
-        // SAFETY: `instrument` registered this pointer.
-        accesses.examine(access, address, unsafe { &*site.cast() });
-    }
+    ACCESSES.with(|accesses| {
+        // This test runs for every access of the guest, and passes a few that do not overlap the range.
+        let (start, bytes) = accesses.extent;
+        let distance = address.wrapping_sub(start).wrapping_add(ACCESS_BYTES_MAX) & accesses.compared_bits;
+        if distance < bytes.saturating_add(ACCESS_BYTES_MAX) {
+            // SAFETY: `instrument` registered this pointer.
+            accesses.examine(access, address, unsafe { &*site.cast() });
+        }
+    });
 }
 
 extern "C" fn set_flag(_: c_uint, flag: *mut c_void) {

@@ -6,17 +6,19 @@
 
 use crate::api::{self, Handle, READS_REGISTERS};
 use crate::cpus::running;
+use crate::global::Global;
 use crate::internals::Internals;
+use crate::probe::PROBE;
 use crate::processes::{Origin, shift_of_next, with_shift};
 use crate::qemu::Qemu;
 use crate::runtime::GrowingFile;
 use crate::segment::Segment;
-use crate::{HitWriter, Hits, probe};
+use crate::{HitWriter, Hits};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ffi::{c_uint, c_void};
-use core::ptr::{self, null_mut};
+use core::ptr;
 use heddle_observe::call_tree::CallTree;
 use heddle_observe::code_pages::PAGE;
 use heddle_observe::counts::{Executed, SpanCounts};
@@ -31,7 +33,9 @@ use heddle_observe::trap_log::{self, Logged};
 /// The addresses of a Cortex-M's fault status registers.
 const CFSR: u64 = 0xe000_ed28;
 const HFSR: u64 = 0xe000_ed2c;
-static mut STATE: *mut Blocks = null_mut();
+
+// SAFETY: only QEMU's callbacks use it.
+pub static BLOCKS: Global<Blocks> = unsafe { Global::new() };
 
 /// The guest's clock before an instruction, and the time per instruction from there on.
 #[derive(Clone, Copy)]
@@ -99,17 +103,6 @@ impl Waiting {
     }
 }
 
-pub fn start(blocks: &'static mut Blocks) {
-    // SAFETY: QEMU calls the plugin on one thread at a time.
-    unsafe { STATE = blocks };
-}
-
-#[inline(always)]
-pub fn state() -> Option<&'static mut Blocks> {
-    // SAFETY: QEMU calls the plugin on one thread at a time, and each callback gets the state only once.
-    unsafe { STATE.as_mut() }
-}
-
 impl Blocks {
     pub fn new(qemu: Qemu, job: Job, span: SpanFacts, mut hits: Hits) -> Blocks {
         let take_hits = || core::mem::replace(&mut hits, Hits::new(job.window, |_| {}));
@@ -171,7 +164,7 @@ impl Blocks {
             parts.push((first, Segment { exit, left: rest.len() as u64, doubtful, ..part }.leak()));
             rest = &rest[count..];
         }
-        let flags = if probe::state().is_some() { READS_REGISTERS } else { self.qemu.callback_flags() };
+        let flags = if PROBE.is_set() { READS_REGISTERS } else { self.qemu.callback_flags() };
         for (first, segment) in parts {
             segment.is_point.set(self.job.is_point(code(first.pc)));
             segment.is_inner.set(first.handle != all[0].handle);
@@ -289,9 +282,7 @@ impl Blocks {
             }
             self.leave(next.pc.get());
         }
-        if let Some(probe) = probe::state() {
-            probe.arrive(next.pc.get(), next.is_inner.get());
-        }
+        PROBE.with(|probe| probe.arrive(next.pc.get(), next.is_inner.get()));
         self.arrive(next.pc.get(), next.shift(), next.function);
         if next.is_point.get()
             || (next.can_move && matches!(self.job.goal, Goal::Loads) && self.is_new_load(next))
@@ -319,7 +310,7 @@ impl Blocks {
         if !self.job.is_profiled {
             return;
         }
-        if let Some(switch) = probe::state().and_then(|probe| probe.switch.take()) {
+        if let Some(switch) = PROBE.with(|probe| probe.switch.take()).flatten() {
             self.tree.push_switch(switch);
         }
         self.tree.add(&mut self.cursor, from, icount);
@@ -561,8 +552,7 @@ impl Blocks {
 }
 
 extern "C" fn executing(_: c_uint, segment: *mut c_void) {
-    if let Some(blocks) = state() {
-        // SAFETY: `instrument` registered this pointer.
-        blocks.execute(unsafe { &*segment.cast() });
-    }
+    // SAFETY: `instrument` registered this pointer.
+    let segment = unsafe { &*segment.cast() };
+    BLOCKS.with(|blocks| blocks.execute(segment));
 }

@@ -1,12 +1,14 @@
 //! Reports each block that a recorded guest enters to the tap, which aims interrupts and switches of CPUs at rare code (`tap/chaos.rs`).
 
 use crate::api::{self, Callback, Handle, NO_REGISTERS};
+use crate::global::Global;
 use crate::qemu::{Info, Qemu};
 use core::ffi::CStr;
 use core::sync::atomic::{AtomicBool, Ordering};
 use heddle_observe::operands::Operand;
 
-static mut STATE: Option<Reporter> = None;
+// SAFETY: only QEMU's callbacks use it.
+static REPORTER: Global<Reporter> = unsafe { Global::new() };
 
 struct Reporter {
     report: Callback,
@@ -18,10 +20,10 @@ struct Reporter {
 
 /// Finds the functions of the tap and of QEMU. Returns the name of the first that is missing.
 pub fn start(info: &Info) -> Result<(), &'static CStr> {
-    // SAFETY: these are the types that the tap declares, and QEMU has no vCPU thread yet.
+    // SAFETY: these are the types that the tap declares.
     unsafe {
         let is_reporting: &AtomicBool = api::symbol(c"heddle_tap_has_plugin")?;
-        STATE = Some(Reporter {
+        REPORTER.set(Reporter {
             report: api::symbol(c"heddle_tap_block")?,
             report_fragile: api::symbol(c"heddle_tap_fragile_block")?,
             report_new: api::symbol(c"heddle_tap_new_block")?,
@@ -35,14 +37,9 @@ pub fn start(info: &Info) -> Result<(), &'static CStr> {
 
 /// Instruments a block, if [`start`] has succeeded.
 pub fn instrument(block: Handle) {
-    let state = &raw mut STATE;
-    // SAFETY: only the vCPU thread translates blocks, and QEMU is translating this one.
-    unsafe {
-        let Some(Reporter { report, report_fragile, report_new, report_new_fragile, qemu }) = &mut *state
-        else {
-            return;
-        };
-        let register = |callback, data: u64| {
+    REPORTER.with(|Reporter { report, report_fragile, report_new, report_new_fragile, qemu }| {
+        // SAFETY: QEMU is translating this block.
+        let register = |callback, data: u64| unsafe {
             api::qemu_plugin_register_vcpu_tb_exec_cb(block, callback, NO_REGISTERS, data as Handle)
         };
         let instructions = qemu.instructions(block);
@@ -64,5 +61,5 @@ pub fn instrument(block: Handle) {
         let hash = (pc.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33) | (pc >> 63 << 31);
         report_new(hash as u32, accesses | mask(&[Operand::Synchronizes]));
         register(*report, hash << 32 | u64::from(accesses as u32));
-    }
+    });
 }

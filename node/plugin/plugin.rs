@@ -30,6 +30,7 @@ mod blocks;
 mod changes;
 mod chaos;
 mod cpus;
+mod global;
 mod internals;
 mod probe;
 mod processes;
@@ -43,21 +44,21 @@ mod summarizer;
 mod switches;
 mod tracer;
 
-use accesses::Accesses;
-use alloc::boxed::Box;
+use accesses::{ACCESSES, Accesses};
 use alloc::vec::Vec;
-use blocks::Blocks;
+use blocks::{BLOCKS, Blocks};
 use changes::Changes;
 use core::ffi::{CStr, c_char, c_int, c_void};
 use core::ptr::null_mut;
-use heddle_observe::counts::SpanCounts;
+use global::Global;
 use heddle_observe::hits::{HitLog, Window};
 use heddle_observe::instructions::InstructionSet;
 use heddle_observe::job::{Goal, Job};
 use heddle_observe::words::to_words;
 use qemu::{Info, Qemu};
-use races::Races;
-use summarizer::Summarizer;
+use races::{RACES, Races};
+use summarizer::{SUMMARIZER, Summarizer};
+use tracer::TRACER;
 
 type HitWriter = fn(&[u8]);
 type Hits = HitLog<HitWriter>;
@@ -70,7 +71,8 @@ const CHAOS_API: &CStr = c"HEDDLE_PLUGIN_API";
 static mut API_VERSION: c_int = 1;
 
 /// The QEMU of the node's job.
-static mut OBSERVED: *mut Qemu = null_mut();
+// SAFETY: only QEMU's callbacks use it.
+static OBSERVED: Global<Qemu> = unsafe { Global::new() };
 
 #[used]
 #[unsafe(link_section = ".init_array")]
@@ -128,8 +130,7 @@ fn start_job(id: u64, info: &Info) -> Result<u64, &'static CStr> {
     let (job, mut span) =
         runtime::read(c"observer-job").and_then(|job| Job::decode(&job)).ok_or(c"its job")?;
     let qemu = Qemu::find(info, Some(&span))?;
-    // SAFETY: QEMU has no vCPU thread yet.
-    unsafe { OBSERVED = Box::leak(Box::new(qemu.clone())) };
+    OBSERVED.set(qemu.clone());
     span.can_translate &= qemu.internals().is_some();
     span.events = Vec::new();
     switches::start(span.first_cpu)?;
@@ -145,20 +146,20 @@ fn start_job(id: u64, info: &Info) -> Result<u64, &'static CStr> {
         false => Hits::new(job.window, runtime::write_output),
     };
     if let Some(variables) = &job.summarized {
-        summarizer::start(Box::leak(Box::new(Summarizer::new(qemu.clone(), variables, &span))));
+        summarizer::start(Summarizer::new(qemu.clone(), variables, &span));
     }
     if let Goal::Accesses(filter) = job.goal {
         if job.follows_calls() {
             let no_hits: Hits = HitLog::new(job.window, |_| {});
-            blocks::start(Box::leak(Box::new(Blocks::new(qemu.clone(), job.clone(), span.clone(), no_hits))));
+            BLOCKS.set(Blocks::new(qemu.clone(), job.clone(), span.clone(), no_hits));
         }
         let changes = Changes::new(filter, &job, span);
-        accesses::start(Box::leak(Box::new(Accesses::new(qemu, filter, job, changes, hits))));
+        accesses::start(Accesses::new(qemu, filter, job, changes, hits));
     } else {
         if job.goal == Goal::Races {
-            races::start(Box::leak(Box::new(Races { qemu: qemu.clone(), is_cortex_m: span.is_cortex_m })));
+            RACES.set(Races { qemu: qemu.clone(), is_cortex_m: span.is_cortex_m });
         }
-        blocks::start(Box::leak(Box::new(Blocks::new(qemu, job, span, hits))));
+        BLOCKS.set(Blocks::new(qemu, job, span, hits));
     }
     // SAFETY: the callback ignores its arguments, which differ between versions.
     unsafe { api::qemu_plugin_register_atexit_cb(id, finish, null_mut()) };
@@ -169,51 +170,39 @@ extern "C" fn translated_with_id(_: u64, block: *mut c_void) {
     translated(block);
 }
 
-fn observed() -> Option<&'static mut Qemu> {
-    // SAFETY: QEMU calls the plugin on one thread at a time, and each callback gets the state only once.
-    unsafe { OBSERVED.as_mut() }
-}
-
 extern "C" fn translated(block: *mut c_void) {
-    let Some(qemu) = observed() else { return chaos::instrument(block) };
-    let Some(api) = qemu.public_api() else { return instrument(block) };
-    let instructions = qemu.instructions(block);
-    let ends_with_copy = qemu.instruction_set == InstructionSet::X86
-        && instructions.last().is_some_and(|last| public_api::counter::is_x86_copy(&qemu.encoding(last)));
-    api.counter.instrument(block, &instructions, ends_with_copy, || instrument(block));
+    let is_observed = OBSERVED.with(|qemu| {
+        let Some(api) = qemu.public_api() else { return instrument(block) };
+        let instructions = qemu.instructions(block);
+        let ends_with_copy = qemu.instruction_set == InstructionSet::X86
+            && instructions.last().is_some_and(|last| public_api::counter::is_x86_copy(&qemu.encoding(last)));
+        api.counter.instrument(block, &instructions, ends_with_copy, || instrument(block));
+    });
+    if is_observed.is_none() {
+        chaos::instrument(block);
+    }
 }
 
 fn instrument(block: *mut c_void) {
-    if let Some(blocks) = blocks::state() {
-        blocks.instrument(block);
-    }
-    if let Some(accesses) = accesses::state() {
-        accesses.instrument(block);
-    }
-    if let Some(races) = races::state() {
-        races.instrument(block);
-    }
-    if let Some(summarizer) = summarizer::state() {
-        summarizer.instrument(block);
-    }
-    if let Some(tracer) = tracer::state() {
-        tracer.instrument(block);
-    }
+    BLOCKS.with(|blocks| blocks.instrument(block));
+    ACCESSES.with(|accesses| accesses.instrument(block));
+    RACES.with(|races| races.instrument(block));
+    SUMMARIZER.with(|summarizer| summarizer.instrument(block));
+    TRACER.with(|tracer| tracer.instrument(block));
 }
 
 extern "C" fn finish() {
     let Some(pc) = runtime::read(c"observer-pc").and_then(|pc| to_words(&pc).pop()) else { return };
-    let public_api = observed().and_then(|qemu| qemu.public_api());
+    let public_api = OBSERVED.with(|qemu| qemu.public_api()).flatten();
     public_api.inspect(|api| api.finish());
-    if let Some(accesses) = accesses::state() {
-        accesses.finish();
-    }
-    let mut counts = blocks::state().map_or_else(SpanCounts::default, |blocks| blocks.finish(pc));
+    ACCESSES.with(Accesses::finish);
+    let mut counts = BLOCKS.with(|blocks| blocks.finish(pc)).unwrap_or_default();
     counts.lacks_internals = public_api.is_some();
-    let calls = blocks::state().and_then(|blocks| blocks.calls.take());
-    if let (Some(summarizer), Some(calls)) = (summarizer::state(), calls) {
+    if let Some(calls) = BLOCKS.with(|blocks| blocks.calls.take()).flatten()
+        && let Some(summary) = SUMMARIZER.with(|summarizer| summarizer.finish(calls.into_summary()))
+    {
         runtime::create_output(c"observer-summary");
-        runtime::write_output(&summarizer.finish(calls.into_summary()).encode());
+        runtime::write_output(&summary.encode());
     }
     if !runtime::has_failed() {
         runtime::create_output(c"observer-counts");

@@ -1,6 +1,7 @@
 //! Holds the guest at each hit, and lets the node read its registers and memory with [messages](heddle_observe::probe_messages).
 
 use crate::cpus::running;
+use crate::global::Global;
 use crate::qemu::{Qemu, is_cortex_m_device};
 use crate::registers::Registers;
 use crate::runtime::{self, Pipe};
@@ -8,7 +9,6 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ffi::CStr;
-use core::ptr::null_mut;
 use heddle_observe::call_tree::Switch;
 use heddle_observe::hits::{Kind, RawHit, Window, number};
 use heddle_observe::job::SpanFacts;
@@ -16,7 +16,8 @@ use heddle_observe::probe_messages::{COMMAND_BYTES, Command, PIECE_BYTES, Reason
 
 const FILTER_SLOTS: usize = 4096;
 
-static mut STATE: *mut Probe = null_mut();
+// SAFETY: only QEMU's callbacks use it.
+pub static PROBE: Global<Probe> = unsafe { Global::new() };
 
 pub struct Probe {
     qemu: Qemu,
@@ -39,7 +40,7 @@ pub struct Probe {
 /// Connects to the node, if it has created the pipes. Returns whether it has.
 pub fn start(qemu: Qemu, window: Window, span: &SpanFacts) -> Result<bool, &'static CStr> {
     let Some(stops) = Pipe::open(c"observer-stops") else { return Ok(false) };
-    let probe = Box::leak(Box::new(Probe {
+    let mut probe = Probe {
         registers: Registers::new(qemu.access, span.is_qemu_7)?,
         qemu,
         is_cortex_m: span.is_cortex_m,
@@ -51,17 +52,10 @@ pub fn start(qemu: Qemu, window: Window, span: &SpanFacts) -> Result<bool, &'sta
         filter: Box::new([0; FILTER_SLOTS]),
         is_inside_block: false,
         switch: None,
-    }));
+    };
     probe.stop(Reason::Start, RawHit::new(Kind::Point, 0, 0, 0));
-    // SAFETY: QEMU has no vCPU thread yet.
-    unsafe { STATE = probe };
+    PROBE.set(probe);
     Ok(true)
-}
-
-#[inline(always)]
-pub fn state() -> Option<&'static mut Probe> {
-    // SAFETY: QEMU calls the plugin on one thread at a time, and no caller keeps the state across another call.
-    unsafe { STATE.as_mut() }
 }
 
 /// Passes encoded hits to the node.
@@ -72,11 +66,13 @@ pub fn write_hits(bytes: &[u8]) {
 /// Passes a hit to the node, if there is a probe. The node applies the exact window, because an early hit may still move.
 /// While it waits for a return, it needs every call, to notice that a frame has been reused.
 pub fn report(reason: Reason, hit: RawHit) {
-    let Some(probe) = state() else { return };
-    let is_near_window = (probe.window.from.saturating_sub(1)..=probe.window.before).contains(&hit.icount);
-    if (probe.wants_hits && is_near_window) || !probe.watches.is_empty() {
-        probe.stop(reason, hit);
-    }
+    PROBE.with(|probe| {
+        let is_near_window =
+            (probe.window.from.saturating_sub(1)..=probe.window.before).contains(&hit.icount);
+        if (probe.wants_hits && is_near_window) || !probe.watches.is_empty() {
+            probe.stop(reason, hit);
+        }
+    });
 }
 
 #[inline(always)]

@@ -2,15 +2,17 @@
 //! knows the icount.
 
 use crate::api::{self, Handle, NO_REGISTERS, READS, WRITES};
-use crate::blocks;
+use crate::blocks::{BLOCKS, Blocks};
+use crate::global::Global;
 use crate::qemu::{self, Identity, Qemu};
 use alloc::boxed::Box;
 use core::ffi::{c_uint, c_void};
-use core::ptr::{self, null_mut};
+use core::ptr;
 use heddle_observe::operands::Operand;
 use heddle_observe::races::Access;
 
-static mut STATE: *mut Races = null_mut();
+// SAFETY: only QEMU's callbacks use it.
+pub static RACES: Global<Races> = unsafe { Global::new() };
 
 /// An instruction of a translated block. It is never freed, because QEMU does not say when it discards a block.
 struct Site {
@@ -24,17 +26,6 @@ struct Site {
 pub struct Races {
     pub qemu: Qemu,
     pub is_cortex_m: bool,
-}
-
-pub fn start(races: &'static mut Races) {
-    // SAFETY: QEMU calls the plugin on one thread at a time.
-    unsafe { STATE = races };
-}
-
-#[inline(always)]
-pub fn state() -> Option<&'static mut Races> {
-    // SAFETY: QEMU calls the plugin on one thread at a time, and each callback gets the state only once.
-    unsafe { STATE.as_mut() }
 }
 
 impl Races {
@@ -62,40 +53,45 @@ impl Races {
             }
         }
     }
+
+    #[inline(always)]
+    fn access(&mut self, blocks: &mut Blocks, access: u32, address: u64, site: &Site) {
+        let icount = blocks.icount_at(site.pc, site.block, site.index);
+        let pc = blocks.moved(site.pc);
+        if let Some(detector) = &mut blocks.races
+            && detector.admit(site.operand, address)
+        {
+            let bytes = 1 << api::qemu_plugin_mem_size_shift(access);
+            let Identity { location, value, is_device } = self.qemu.identify(access, address, bytes);
+            detector.access(Access {
+                icount,
+                pc,
+                address,
+                location: if self.is_cortex_m { address } else { location },
+                value,
+                bytes: bytes as u8,
+                is_write: api::qemu_plugin_mem_is_store(access),
+                // QEMU 7.2 also takes RAM for a device if an MPU region ends in its page.
+                is_device: match self.is_cortex_m {
+                    true => qemu::is_cortex_m_device(address),
+                    false => is_device,
+                },
+            });
+        }
+    }
 }
 
 extern "C" fn synchronizing(_: c_uint, site: *mut c_void) {
-    let Some(blocks) = blocks::state() else { return };
     // SAFETY: `instrument` registered this pointer.
     let site: &Site = unsafe { &*site.cast() };
-    let icount = blocks.icount_at(site.pc, site.block, site.index);
-    blocks.races.iter_mut().for_each(|detector| detector.synchronize(icount));
+    BLOCKS.with(|blocks| {
+        let icount = blocks.icount_at(site.pc, site.block, site.index);
+        blocks.races.iter_mut().for_each(|detector| detector.synchronize(icount));
+    });
 }
 
 extern "C" fn accessed(_: c_uint, access: u32, address: u64, site: *mut c_void) {
-    let Some((Races { qemu, is_cortex_m }, blocks)) = state().zip(blocks::state()) else { return };
     // SAFETY: `instrument` registered this pointer.
-    let site: &Site = unsafe { &*site.cast() };
-    let icount = blocks.icount_at(site.pc, site.block, site.index);
-    let pc = blocks.moved(site.pc);
-    if let Some(detector) = &mut blocks.races
-        && detector.admit(site.operand, address)
-    {
-        let bytes = 1 << api::qemu_plugin_mem_size_shift(access);
-        let Identity { location, value, is_device } = qemu.identify(access, address, bytes);
-        detector.access(Access {
-            icount,
-            pc,
-            address,
-            location: if *is_cortex_m { address } else { location },
-            value,
-            bytes: bytes as u8,
-            is_write: api::qemu_plugin_mem_is_store(access),
-            // QEMU 7.2 also takes RAM for a device if an MPU region ends in its page.
-            is_device: match is_cortex_m {
-                true => qemu::is_cortex_m_device(address),
-                false => is_device,
-            },
-        });
-    }
+    let site = unsafe { &*site.cast() };
+    RACES.with(|races| BLOCKS.with(|blocks| races.access(blocks, access, address, site)));
 }

@@ -7,10 +7,11 @@ mod page;
 
 use crate::api::{self, Handle, NO_REGISTERS};
 use crate::cpus::running;
+use crate::global::Global;
 use crate::qemu::Qemu;
 use alloc::vec::Vec;
 use core::ffi::{c_int, c_uint, c_void};
-use core::ptr::{self, null_mut};
+use core::ptr;
 use heddle_observe::hits::{Kind, RawHit};
 use heddle_observe::job::{SpanFacts, Variables};
 use heddle_observe::ranges::{PAGE, WORD};
@@ -25,7 +26,8 @@ const ALWAYS_COMPARED_PAGES: u64 = 16;
 /// The number of accesses between two comparisons, for each further page.
 const ACCESSES_PER_PAGE: u64 = 512;
 
-static mut STATE: *mut Summarizer = null_mut();
+// SAFETY: only QEMU's callbacks use it.
+pub static SUMMARIZER: Global<Summarizer> = unsafe { Global::new() };
 
 /// An instruction of a translated block. It is never freed, because QEMU does not say when it discards a block.
 struct Site {
@@ -50,16 +52,9 @@ pub struct Summarizer {
     countdown: u64,
 }
 
-pub fn start(summarizer: &'static mut Summarizer) {
+pub fn start(summarizer: Summarizer) {
     summarizer.qemu.on_run_state(run_state_changed);
-    // SAFETY: QEMU calls the plugin on one thread at a time.
-    unsafe { STATE = summarizer };
-}
-
-#[inline(always)]
-pub fn state() -> Option<&'static mut Summarizer> {
-    // SAFETY: QEMU calls the plugin on one thread at a time, and each callback gets the state only once.
-    unsafe { STATE.as_mut() }
+    SUMMARIZER.set(summarizer);
 }
 
 impl Summarizer {
@@ -214,22 +209,27 @@ impl Summarizer {
 
 /// Copies the pages before the first event of the span, and compares them after the last.
 extern "C" fn run_state_changed(_: *mut c_void, is_running: bool, _: c_int) {
-    let Some(summarizer) = state().filter(|summarizer| is_running || summarizer.has_started) else { return };
-    let is_start = !core::mem::replace(&mut summarizer.has_started, true);
-    summarizer.recent.fill((1, None));
-    (0..summarizer.pages.len()).for_each(|index| summarizer.relocate(index, is_start));
-    summarizer.compare();
+    SUMMARIZER.with(|summarizer| {
+        if !is_running && !summarizer.has_started {
+            return;
+        }
+        let is_start = !core::mem::replace(&mut summarizer.has_started, true);
+        summarizer.recent.fill((1, None));
+        (0..summarizer.pages.len()).for_each(|index| summarizer.relocate(index, is_start));
+        summarizer.compare();
+    });
 }
 
 extern "C" fn accessed(_: c_uint, access: u32, address: u64, site: *mut c_void) {
-    let Some(summarizer) = state() else { return };
-    if summarizer.index_of(address).is_some() || address % PAGE > PAGE - ACCESS_BYTES_MAX {
-        // SAFETY: `instrument` registered this pointer.
-        summarizer.mark(access, address, unsafe { &*site.cast() });
-    }
-    summarizer.countdown = summarizer.countdown.saturating_sub(1);
-    // Devices write and CPUs push exception frames at events.
-    if summarizer.countdown == 0 && summarizer.log_offset != summarizer.qemu.log_offset() {
-        summarizer.compare();
-    }
+    SUMMARIZER.with(|summarizer| {
+        if summarizer.index_of(address).is_some() || address % PAGE > PAGE - ACCESS_BYTES_MAX {
+            // SAFETY: `instrument` registered this pointer.
+            summarizer.mark(access, address, unsafe { &*site.cast() });
+        }
+        summarizer.countdown = summarizer.countdown.saturating_sub(1);
+        // Devices write and CPUs push exception frames at events.
+        if summarizer.countdown == 0 && summarizer.log_offset != summarizer.qemu.log_offset() {
+            summarizer.compare();
+        }
+    });
 }

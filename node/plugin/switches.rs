@@ -1,8 +1,9 @@
 //! Follows the switches between the guest's CPUs, which the tap reports (`tap/cpus.rs`).
 
 use crate::api::{Handle, symbol};
+use crate::blocks::BLOCKS;
+use crate::cpus;
 use crate::registers::pc;
-use crate::{blocks, cpus};
 use core::ffi::CStr;
 
 /// Starts to follow the switches. Returns the name of the tap's variable if that is missing.
@@ -14,8 +15,12 @@ pub fn start(first: u8) -> Result<(), &'static CStr> {
 }
 
 extern "C" fn switching(from: Handle, to: Handle, number: u8) {
-    let mut observed = blocks::state().and_then(|blocks| Some((blocks, pc(from)?, pc(to)?)));
-    observed.iter_mut().for_each(|(blocks, from, _)| blocks.end_turn(*from));
+    BLOCKS.with(|blocks| {
+        if let Some((from, to)) = pc(from).zip(pc(to)) {
+            blocks.end_turn(from);
+            cpus::set_running(number);
+            blocks.start_turn(to);
+        }
+    });
     cpus::set_running(number);
-    observed.iter_mut().for_each(|(blocks, _, to)| blocks.start_turn(*to));
 }

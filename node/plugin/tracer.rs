@@ -8,6 +8,7 @@ mod x86;
 
 use crate::api::{self, Callback, Handle, NO_REGISTERS, PAGE, READS, READS_REGISTERS, WRITES};
 use crate::cpus::running;
+use crate::global::Global;
 use crate::qemu::Qemu;
 use crate::registers::Registers;
 use crate::runtime;
@@ -25,7 +26,8 @@ use heddle_observe::trace::{self, Access, FILE_BYTES, HEADER_BYTES, RECORDS_BYTE
 
 const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
-static mut STATE: *mut Tracer = null_mut();
+// SAFETY: only QEMU's callbacks use it.
+pub static TRACER: Global<Tracer> = unsafe { Global::new() };
 
 unsafe extern "C" {
     fn heddle_step_with_caller(cpu: c_uint, site: *mut c_void);
@@ -122,15 +124,8 @@ pub fn start(qemu: Qemu, window: Window, span: SpanFacts) -> Result<(), &'static
         cpus: BTreeMap::new(),
         dynamic_operation: None,
     };
-    // SAFETY: QEMU has no vCPU thread yet.
-    unsafe { STATE = Box::leak(tracer.into()) };
+    TRACER.set(tracer);
     Ok(())
-}
-
-#[inline(always)]
-pub fn state() -> Option<&'static mut Tracer> {
-    // SAFETY: QEMU calls the plugin on one thread at a time, and each callback gets the state only once.
-    unsafe { STATE.as_mut() }
 }
 
 impl Tracer {
@@ -304,31 +299,31 @@ impl Tracer {
 }
 
 extern "C" fn stepping(_: c_uint, site: *mut c_void) {
-    let Some(tracer) = state() else { return };
-    // SAFETY: `instrument` registered this pointer.
-    let site: &'static Site = unsafe { &*site.cast() };
-    if tracer.advance(site) {
-        // The page depends on the address at which the block was translated first.
-        tracer.add_to_hash(site.pc % PAGE + PAGE);
-    }
+    TRACER.with(|tracer| {
+        // SAFETY: `instrument` registered this pointer.
+        let site: &'static Site = unsafe { &*site.cast() };
+        if tracer.advance(site) {
+            // The page depends on the address at which the block was translated first.
+            tracer.add_to_hash(site.pc % PAGE + PAGE);
+        }
+    });
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn heddle_step(site: &'static Site, caller: *const c_void) {
-    let Some(tracer) = state() else { return };
-    if tracer.dynamic_operation.is_none()
-        && site.is_first
-        && tracer.qemu.instruction_set == InstructionSet::X86
-    {
-        tracer.dynamic_operation = Some(x86::flags_operation(&tracer.qemu, caller).unwrap_or(u32::MAX));
-    }
-    if tracer.advance(site) && tracer.window.contains(tracer.icount) {
-        tracer.record_step(caller);
-    }
+    TRACER.with(|tracer| {
+        if tracer.dynamic_operation.is_none()
+            && site.is_first
+            && tracer.qemu.instruction_set == InstructionSet::X86
+        {
+            tracer.dynamic_operation = Some(x86::flags_operation(&tracer.qemu, caller).unwrap_or(u32::MAX));
+        }
+        if tracer.advance(site) && tracer.window.contains(tracer.icount) {
+            tracer.record_step(caller);
+        }
+    });
 }
 
 extern "C" fn accessed(_: c_uint, access: u32, address: u64, _: *mut c_void) {
-    if let Some(tracer) = state() {
-        tracer.access(access, address);
-    }
+    TRACER.with(|tracer| tracer.access(access, address));
 }

@@ -235,9 +235,11 @@ pub unsafe extern "C" fn read(fd: c_int, to: *mut c_void, bytes: usize) -> isize
         return read(fd);
     }
     let call = if fd == STDIN { Call::Input } else { Call::Read };
-    // SAFETY: the caller passes a buffer of `bytes` bytes.
-    let buffer =
-        if bytes == 0 { &mut [] } else { unsafe { core::slice::from_raw_parts_mut(to.cast(), bytes) } };
+    let buffer = match bytes {
+        0 => &mut [],
+        // SAFETY: the caller passes a buffer of `bytes` bytes.
+        _ => unsafe { core::slice::from_raw_parts_mut(to.cast(), bytes) },
+    };
     if !is_recording() {
         // QEMU copies as many bytes as the result says, so a crafted result must not exceed the buffer.
         return records::take(call, buffer).unwrap_or_else(|| diverge()).clamp(-1, bytes as i64) as isize;

@@ -73,9 +73,8 @@ pub unsafe extern "C" fn putc(byte: c_int, file: *mut File) -> c_int {
 pub unsafe extern "C" fn fwrite(data: *const c_void, size: usize, count: usize, file: *mut File) -> usize {
     if !is_log(file) {
         // SAFETY: the caller passes an open stream.
-        if let Some(written) =
-            (size == 1).then(|| unsafe { semihosting::fwrite(data, count, file) }).flatten()
-        {
+        let written = (size == 1).then(|| unsafe { semihosting::fwrite(data, count, file) });
+        if let Some(written) = written.flatten() {
             return written;
         }
         return next!(

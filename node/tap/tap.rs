@@ -407,9 +407,11 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     if !is_log_path(path) {
         return next!(c"fopen64", fn(*const c_char, *const c_char) -> *mut File, path, mode);
     }
+    if !is_recording() && !map_log(path) {
+        return null_mut();
+    }
     // SAFETY: the caller passes a NUL-terminated mode.
-    let stream =
-        if is_recording() || map_log(path) { unsafe { stream::create_log(mode) } } else { null_mut() };
+    let stream = unsafe { stream::create_log(mode) };
     if stream.is_null() {
         return stream;
     }
