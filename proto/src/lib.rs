@@ -18,6 +18,8 @@ pub mod pack;
 pub mod policy;
 pub mod qemu;
 pub mod query;
+#[doc(hidden)]
+pub mod question;
 mod recording_view;
 pub mod recovery;
 pub mod report;

@@ -6,7 +6,8 @@ use crate::output::source::Source;
 use anyhow::Result;
 use heddle_proto::RecordingId;
 use heddle_proto::finding::Finding;
-use heddle_proto::query::{Answer, Located, Query, Question, SymbolFile};
+use heddle_proto::query::{Located, SymbolFile};
+use heddle_proto::question::{Answer, Query, Question};
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -10,10 +10,11 @@ use crate::output::{self, grouped, plain};
 use crate::work::local_replay;
 use anyhow::{Context, Result};
 use heddle_coordinator_client::JobSpec;
-use heddle_coordinator_client::queries::RunningQuery;
+use heddle_coordinator_client::answers::Answers;
 use heddle_link::channel::connect;
 use heddle_proto::query::profile::Profile;
-use heddle_proto::query::{Answer, Query, QueryOptions, Question, Search, Subject, SymbolFile, split_line};
+use heddle_proto::query::{SymbolFile, split_line};
+use heddle_proto::question::{Answer, Query, Question, Search, Subject};
 use heddle_proto::{RecordingId, v1};
 use std::collections::HashSet;
 use tonic::{Code, Status};
@@ -34,8 +35,8 @@ pub fn start(
     query: Query,
     targets: Vec<v1::QueryTarget>,
     spans: Option<u32>,
-) -> Result<RunningQuery> {
-    Ok(RunningQuery::new(connect(&cluster.file.coordinator)?, query, targets, spans.unwrap_or(0)))
+) -> Result<Answers> {
+    Ok(Answers::new(connect(&cluster.file.coordinator)?, query, targets, spans.unwrap_or(0)))
 }
 
 /// Converts an [`Answer::Failed`] for a recording into an error with the matching exit code.
@@ -95,14 +96,11 @@ pub async fn profile(
     recording: &Recording,
     target: v1::QueryTarget,
     query: Query,
-    process: Option<String>,
     spans: Option<u32>,
     format: Format,
 ) -> Result<Profile> {
-    let is_filtered = process.is_some();
-    let mut options = QueryOptions::default();
-    options.tasks.get_or_insert_default().process = process;
-    let mut answers = start(cluster, query, vec![target.clone()], spans)?.with_options(options);
+    let is_filtered = query.question.task_request().is_some_and(|tasks| tasks.process.is_some());
+    let mut answers = start(cluster, query, vec![target.clone()], spans)?;
     let end = recording.row.committed_icount;
     let mut progress = (!output::is_machine_readable(format)).then(|| Progress::new("profiling", end));
     let mut notes = Notes::default();
@@ -113,7 +111,7 @@ pub async fn profile(
                 progress.update(verdict.to.icount, &format!("{} instructions", grouped(verdict.to.icount)));
             }
             (Answer::Note(note), _) => notes.print(note),
-            (Answer::Output(_), _) => notes.print(
+            (Answer::SpanDetails(_), _) => notes.print(
                 "the stacks of tasks may be mixed up, because the coordinator is older than its nodes".into(),
             ),
             (Answer::Profile(whole), _) => profile = Some(*whole),
@@ -177,12 +175,12 @@ async fn resolve(
             (Subject::Console(text.clone()), format!("prints {text:?} on its console"))
         }
         PositionArg::Function(line) if split_line(line).is_some() => {
-            (Subject::Calls(line.clone()), format!("reaches {line}"))
+            (Subject::code(line), format!("reaches {line}"))
         }
         PositionArg::Function(name) => (Subject::Calls(name.clone()), format!("calls {name}")),
         _ => return local_replay::icount(cluster, recording, position).await,
     };
-    let question = Question::Search(Search { subject, limit: Some(1), is_backward: false });
+    let question = Question::Search(Search::first(subject));
     let query = Query { question, symbol_files: symbol_files.to_vec() };
     // A search with a range fails if the icounts of the console output are unknown.
     let target = v1::QueryTarget { before_icount: Some(u64::MAX), ..whole(recording.id()) };
@@ -191,11 +189,11 @@ async fn resolve(
 }
 
 /// Returns the icount of the first hit of a search.
-pub async fn first_hit(mut answers: RunningQuery) -> Result<Option<u64>> {
+pub async fn first_hit(mut answers: Answers) -> Result<Option<u64>> {
     let mut first = None;
     while let Some((id, answer)) = answers.next().await? {
         match answer {
-            Answer::Hits(hits) => first = first.or(hits.first().map(|hit| hit.icount)),
+            Answer::Hits(hits) => first = first.or(hits.first().map(|first| first.hit.icount)),
             Answer::Failed { code, message } => return Err(failure(id, code, &message)),
             _ => {}
         }

@@ -10,6 +10,8 @@
 //! recordings that work refers to. This crate prints nothing and knows no command-line arguments or exit codes.
 #![forbid(unsafe_code)]
 
+#[doc(hidden)]
+pub mod answers;
 pub mod batches;
 pub mod candidates;
 mod error;

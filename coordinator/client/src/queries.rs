@@ -47,9 +47,34 @@ impl AnswerStream {
 
 /// A query that is in progress. Dropping it cancels the work.
 pub struct RunningQuery {
-    client: QueriesClient<Channel>,
     query: Query,
-    options: QueryOptions,
+    stream: RepeatedQuery,
+}
+
+impl RunningQuery {
+    /// Prepares a query. `spans` is the maximum number of spans per recording, or 0 to let the coordinator choose.
+    pub fn new(channel: Channel, query: Query, targets: Vec<v1::QueryTarget>, spans: u32) -> RunningQuery {
+        let stream = RepeatedQuery::new(channel, query.encode(&QueryOptions::default()), targets, spans);
+        RunningQuery { query, stream }
+    }
+
+    /// Sets the options of a query that has not started.
+    pub fn with_options(mut self, options: QueryOptions) -> RunningQuery {
+        self.stream.query = self.query.encode(&options);
+        self
+    }
+
+    /// Returns the next answer, or `None` after the last one. The answers for each target end with
+    /// [`Answer::Finished`] or [`Answer::Failed`]. A failover can repeat notes and verdicts, but no hits.
+    pub async fn next(&mut self) -> Result<Option<(RecordingId, Answer)>> {
+        self.stream.next().await
+    }
+}
+
+/// An encoded query, which is sent again for its unfinished targets whenever its stream breaks.
+pub(crate) struct RepeatedQuery {
+    client: QueriesClient<Channel>,
+    query: Vec<u8>,
     spans: u32,
     /// The targets whose answers have not ended.
     targets: VecDeque<v1::QueryTarget>,
@@ -65,13 +90,16 @@ pub struct RunningQuery {
     retries: Option<Backoff>,
 }
 
-impl RunningQuery {
-    /// Prepares a query. `spans` is the maximum number of spans per recording, or 0 to let the coordinator choose.
-    pub fn new(channel: Channel, query: Query, targets: Vec<v1::QueryTarget>, spans: u32) -> RunningQuery {
-        RunningQuery {
+impl RepeatedQuery {
+    pub(crate) fn new(
+        channel: Channel,
+        query: Vec<u8>,
+        targets: Vec<v1::QueryTarget>,
+        spans: u32,
+    ) -> RepeatedQuery {
+        RepeatedQuery {
             client: QueriesClient::new(channel),
             query,
-            options: QueryOptions::default(),
             spans,
             targets: targets.into(),
             stream: None,
@@ -82,14 +110,7 @@ impl RunningQuery {
         }
     }
 
-    /// Sets the options of a query that has not started.
-    pub fn with_options(self, options: QueryOptions) -> RunningQuery {
-        RunningQuery { options, ..self }
-    }
-
-    /// Returns the next answer, or `None` after the last one. The answers for each target end with
-    /// [`Answer::Finished`] or [`Answer::Failed`]. A failover can repeat notes and verdicts, but no hits.
-    pub async fn next(&mut self) -> Result<Option<(RecordingId, Answer)>> {
+    pub(crate) async fn next(&mut self) -> Result<Option<(RecordingId, Answer)>> {
         while !self.targets.is_empty() {
             let status = match self.receive().await {
                 Ok((_, Answer::Hits(hits))) if hits.is_empty() => continue,
@@ -112,7 +133,7 @@ impl RunningQuery {
         let (mut stream, mut unanswered) = match self.stream.take() {
             Some(connected) => connected,
             None => {
-                let query = self.query.encode(&self.options).into();
+                let query = self.query.clone().into();
                 let targets = Vec::from_iter(self.targets.iter().take(TARGETS_PER_REQUEST).cloned());
                 let count = targets.len();
                 self.repeated_hits = self.returned_hits;

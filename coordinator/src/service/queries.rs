@@ -1,6 +1,7 @@
 //! Answers queries: splits each recording into spans, has nodes replay them, and joins their answers in order.
 //!
-//! A query is not a stored job. It lives as long as its stream, and a client repeats it after a failover.
+//! A query is not a stored job. It lives as long as its stream, and a client repeats it after a failover. Answers stay in
+//! their released form on their way to a client, so that they keep the keys that only a newer node knows.
 
 mod cache_hints;
 mod console_index;
@@ -20,9 +21,8 @@ use heddle_coordinator_client::Recording;
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_link::channel::is_transient;
-use heddle_proto::query::{
-    Answer, Coverage, LAST_HITS_MAX, Query, QueryOptions, Question, Search, Subject, SymbolFile,
-};
+use heddle_proto::query::{Answer, Coverage, LAST_HITS_MAX, SymbolFile};
+use heddle_proto::question::{self, Query, Question, Search, Subject, search_console};
 use heddle_proto::v1::queries_server::Queries as Service;
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
@@ -44,24 +44,15 @@ type Replies = mpsc::Sender<Result<v1::QueryReply, Status>>;
 /// The part of a request that is the same for all recordings.
 struct Asked {
     query: Query,
-    options: QueryOptions,
     encoded: prost::bytes::Bytes,
     spans: u32,
     caller: Caller,
 }
 
 impl Asked {
-    /// Returns the search and its text, if the question is a console search.
-    fn console_search(&self) -> Option<(&Search, &str)> {
-        match &self.query.question {
-            Question::Search(search @ Search { subject: Subject::Console(text), .. }) => Some((search, text)),
-            _ => None,
-        }
-    }
-
     fn validate(&self) -> Result<(), Status> {
         // A reader may read a console, because that role may also download the recording.
-        if self.console_search().is_none() && !self.caller.has(Role::Replayer) {
+        if !self.query.question.reads_console() && !self.caller.has(Role::Replayer) {
             return Err(Status::permission_denied(format!("this query needs the role {}", Role::Replayer)));
         }
         let problem = match &self.query.question {
@@ -115,8 +106,8 @@ impl Queries {
         caller: &Caller,
         id: RecordingId,
         question: Question,
-    ) -> Result<Vec<Answer>, Status> {
-        let answers = self.ask_within(caller, id, question, QueryOptions::default(), 0..u64::MAX)?;
+    ) -> Result<Vec<question::Answer>, Status> {
+        let answers = self.ask_within(caller, id, question, 0..u64::MAX)?;
         answers.collect().await
     }
 
@@ -127,12 +118,11 @@ impl Queries {
         caller: &Caller,
         id: RecordingId,
         question: Question,
-        options: QueryOptions,
         icounts: Range<u64>,
-    ) -> Result<impl Stream<Item = Result<Answer, Status>> + Unpin + use<>, Status> {
-        let query = Query { question, symbol_files: vec![] };
-        let encoded = query.encode(&options).into();
-        let asked = Asked { query, options, encoded, spans: 0, caller: caller.clone() };
+    ) -> Result<impl Stream<Item = Result<question::Answer, Status>> + Unpin + use<>, Status> {
+        let query = Query::from(question.clone());
+        let encoded = query.encode().into();
+        let asked = Asked { query, encoded, spans: 0, caller: caller.clone() };
         asked.validate()?;
         let target = v1::QueryTarget {
             recording: id.to_vec().into(),
@@ -142,7 +132,8 @@ impl Queries {
         let (sender, answers) = mpsc::channel(1);
         let task = Task::spawn(self.clone().answer(Arc::new(asked), id, target, sender));
         let last = tokio_stream::once(task).then(async |task| task.join().await?.map(|()| Answer::Finished));
-        Ok(Box::pin(ReceiverStream::new(answers).map(Ok).chain(last)))
+        let answers = ReceiverStream::new(answers).map(Ok).chain(last);
+        Ok(Box::pin(answers.map(move |answer| interpret(answer?, &question))))
     }
 
     /// Sends the answers for each target. Only a transient error ends the whole stream.
@@ -192,25 +183,24 @@ impl Queries {
         if let Question::Plugin { stored, .. } = &asked.query.question {
             asked.caller.may(&read_recording(&self.store, *stored).await?.manifest.labels)?;
         }
-        if matches!(asked.query.question, Question::Profile(Coverage::Executed | Coverage::All))
-            && (target.from_icount > 0 || target.before_icount.is_some())
+        if matches!(
+            asked.query.question,
+            Question::Profile { coverage: Coverage::Executed | Coverage::All, .. }
+        ) && (target.from_icount > 0 || target.before_icount.is_some())
         {
             return Err(Status::invalid_argument("line coverage needs the whole recording, not a range"));
         }
-        if let Some((search, text)) = asked.console_search()
+        if asked.query.question.reads_console()
             && let Some(console) = self.index.console(&row, &manifest).await?
         {
-            if let Some(window) = asked.options.lines {
-                return answers.send(Answer::json(&console.lines(window))).await.map_err(|_| client_gone());
-            }
-            console.check_range(&target).map_err(Status::invalid_argument)?;
-            for answer in console.into_answers(text, search, &target) {
-                answers.send(answer).await.map_err(|_| client_gone())?;
+            let found = search_console(&asked.query.question, console, &target);
+            for answer in found.map_err(Status::invalid_argument)? {
+                answers.send(answer.into_wire()).await.map_err(|_| client_gone())?;
             }
             return Ok(());
         }
         self.planner.ensure_offered(&manifest.build, &manifest.build).await?;
-        let adds_to_index = asked.console_search().is_some();
+        let adds_to_index = asked.query.question.reads_console();
         Arc::new(RecordingQuery {
             is_serial: is_serial(&self.store, &row, &manifest).await?,
             jobs: self.jobs.clone(),
@@ -244,9 +234,8 @@ impl Service for Queries {
                 "cannot parse the query: {error}; the client may be newer than the coordinator"
             ))
         };
-        let query = serde_json::from_slice(&encoded).map_err(invalid)?;
-        let options = serde_json::from_slice(&encoded).map_err(invalid)?;
-        let asked = Asked { query, options, encoded, spans, caller };
+        let query = Query::decode(&encoded).map_err(invalid)?;
+        let asked = Asked { query, encoded, spans, caller };
         asked.validate()?;
         let with_id =
             |target: v1::QueryTarget| RecordingId::from_slice(&target.recording).map(|id| (id, target));
@@ -284,6 +273,19 @@ async fn send(replies: &Replies, id: RecordingId, answer: &Answer) -> Result<(),
         replies.send(Ok(reply)).await.map_err(|_| client_gone())?;
     }
     Ok(())
+}
+
+/// Interprets an answer that the coordinator uses itself.
+fn interpret(answer: Answer, question: &Question) -> Result<question::Answer, Status> {
+    question::Answer::from_wire(answer, question).map_err(|error| match error {
+        question::AnswerError::Ignored(_) => needs_upgrade(),
+        question::AnswerError::Invalid(error) => Status::data_loss(error.to_string()),
+    })
+}
+
+/// Returns the error for an answer that shows that a node has ignored a part of the question.
+pub(super) fn needs_upgrade() -> Status {
+    Status::unimplemented("this needs nodes of release 0.7.0 or later; upgrade them")
 }
 
 fn client_gone() -> Status {

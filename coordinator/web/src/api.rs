@@ -13,7 +13,8 @@ use heddle_link::caller::Caller;
 use heddle_proto::query::console::Middle;
 use heddle_proto::query::moment::MomentRequest;
 use heddle_proto::query::values::ValueRequest;
-use heddle_proto::query::{Hex, Subject, check_code};
+use heddle_proto::query::{Hex, check_code};
+use heddle_proto::question::Subject;
 use heddle_proto::v1;
 use heddle_proto::v1::coordinator_server::{Coordinator as _, SERVICE_NAME};
 use serde::Deserialize;
@@ -242,7 +243,8 @@ async fn hits(call: Call, Path(id): Path<String>) -> Reply {
         call.parameters;
     let checked = check_code(&question, &name);
     let subject = match question.as_str() {
-        "calls" | "line" | "syscalls" => Subject::Calls(name),
+        "calls" | "line" => Subject::code(&name),
+        "syscalls" => Subject::Syscalls(name),
         "writes" | "reads" => Subject::Accesses {
             memory: parse(&name)?,
             is_write: question == "writes",
@@ -256,7 +258,6 @@ async fn hits(call: Call, Path(id): Path<String>) -> Reply {
     request.print = print.map(|list| vec![list]);
     request.conditions.extend(condition);
     request.process = process;
-    request.syscalls = question == "syscalls";
     request.backtrace = backtrace;
     reply::lines(async move |steps| {
         checked.map_err(|error| Status::invalid_argument(error.to_string()))?;

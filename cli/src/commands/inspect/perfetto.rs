@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail};
 use heddle_proto::clock::{GuestClock, Reading};
 use heddle_proto::event::KIND_NAMES;
 use heddle_proto::query::console::{ConsoleLines, LineWindow, Middle};
-use heddle_proto::query::{Answer, QueryOptions};
+use heddle_proto::question::{Answer, Question};
 use heddle_proto::{Event, Role};
 use heddle_store::log::LogReader;
 use serde_json::{Value, json};
@@ -96,14 +96,13 @@ pub async fn export(cluster: &Cluster, recording: &Recording, path: &Path) -> Re
 
 /// Returns each line of the console with the icount at which it was complete.
 async fn console_lines(cluster: &Cluster, recording: &Recording) -> Result<Vec<(u64, String)>> {
-    let mut options = QueryOptions::default();
-    options.lines = Some(LineWindow { middle: Middle::Line(0), count: usize::MAX });
+    let question = Question::ConsoleLines(LineWindow { middle: Middle::Line(0), count: usize::MAX });
     let targets = vec![queries::whole(recording.id())];
-    let mut answers = queries::start(cluster, LineWindow::query(), targets, None)?.with_options(options);
+    let mut answers = queries::start(cluster, question.into(), targets, None)?;
     let mut console: Option<ConsoleLines> = None;
     while let Some((id, answer)) = answers.next().await? {
         match answer {
-            Answer::Output(json) => console = Some(serde_json::from_slice(&json)?),
+            Answer::ConsoleLines(lines) => console = Some(lines),
             Answer::Failed { code, message } => return Err(queries::failure(id, code, &message)),
             _ => {}
         }

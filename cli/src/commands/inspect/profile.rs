@@ -14,8 +14,9 @@ use crate::output::{self, counted, grouped, plain};
 use crate::work::queries;
 use anyhow::Result;
 use heddle_proto::RecordingId;
+use heddle_proto::query::Coverage;
 use heddle_proto::query::profile::{CostChange, FunctionCost, Profile, TaskCost};
-use heddle_proto::query::{Coverage, Query, Question};
+use heddle_proto::question::{Query, Question, TaskFilter};
 use serde::Serialize;
 use std::path::Path;
 use std::time::Duration;
@@ -107,17 +108,10 @@ pub async fn run(cluster: &Cluster, command: args::Profile, format: Format) -> R
         queries::index_on_first_use(cluster, recording, command.spans, format).await;
         let range = [&command.after, &command.before];
         let target = queries::target(cluster, recording, range, &symbol_files, command.spans).await?;
-        let query = Query { question: Question::Profile(coverage), symbol_files: symbol_files.clone() };
-        let profile = queries::profile(
-            cluster,
-            recording,
-            target,
-            query,
-            command.process.clone(),
-            command.spans,
-            format,
-        )
-        .await?;
+        let tasks = Some(TaskFilter { process: command.process.clone() });
+        let query =
+            Query { question: Question::Profile { coverage, tasks }, symbol_files: symbol_files.clone() };
+        let profile = queries::profile(cluster, recording, target, query, command.spans, format).await?;
         if let Some(process) = command.process.as_ref().filter(|_| profile.instructions() == 0) {
             let name = plain(&recording.manifest.name);
             return Err(coded(

@@ -8,16 +8,14 @@ use crate::args::{self, Format};
 use crate::catalog::recordings::{self, Recording, name_and_id};
 use crate::catalog::symbols::store_symbol_files;
 use crate::cluster::Cluster;
-use crate::exit::{INCOMPATIBLE, NOTHING, OK, coded, exit_code};
+use crate::exit::{NOTHING, OK, coded, exit_code};
 use crate::output::{self, counted};
 use crate::work::batch::with_events;
 use crate::work::locate::{self, Point};
 use crate::work::queries::{self, Notes};
 use anyhow::Result;
-use heddle_proto::query::values::{HitValues, ValueRequest};
-use heddle_proto::query::{
-    Answer, Hit, HitKind, MemoryBase, Query, QueryOptions, Question, Search, Subject, SymbolFile, split_line,
-};
+use heddle_proto::query::{HitKind, MemoryBase, SymbolFile};
+use heddle_proto::question::{Answer, Match, Query, Question, Search, Subject};
 use heddle_proto::{RecordingId, v1};
 use std::collections::HashMap;
 
@@ -48,8 +46,7 @@ impl Failures {
 
 /// Prints the hits as they arrive. Returns exit code 4 if there are none.
 pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Result<u8> {
-    let (name, search, options) = question::parse(&command, format)?;
-    let race_search = options.races.clone();
+    let (name, search) = question::parse(&command, format)?;
     let recordings = match &command.selector {
         Some(selector) => with_events(recordings::selected(cluster, selector).await?, selector)?,
         None => vec![recordings::find(&cluster.store, name).await?],
@@ -58,7 +55,7 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
     let is_selection = command.selector.is_some();
     // The recordings of a selection are replayed in parallel anyway.
     if !is_selection && !matches!(search.subject, Subject::Console(_)) {
-        check_names(cluster, &recordings[0], &search, &options, &symbol_files).await?;
+        check_names(cluster, &recordings[0], &search, &symbol_files).await?;
         queries::index_on_first_use(cluster, &recordings[0], command.spans, format).await;
     }
     let mut failures = Failures { continues: is_selection, count: 0, exit_code: OK };
@@ -83,15 +80,13 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
         && command.before.is_none()
         && command.value.is_none()
         && !recordings.iter().any(|recording| recording.manifest.is_tail);
-    let request = options.values.clone();
-    let is_line = matches!(&search.subject, Subject::Calls(name) if split_line(name).is_some());
+    let is_line = matches!(search.subject, Subject::Line { .. });
     let no_hits = match &search.subject {
         _ if command.process.is_some() => {
             "no hits meet the conditions; `heddle profile` lists the processes and tasks".into()
         }
         _ if !command.conditions.is_empty() => "no hits meet the conditions".into(),
-        _ if is_line => "no hits".into(),
-        _ if request.as_ref().is_some_and(|request| request.syscalls) => {
+        Subject::Syscalls(_) => {
             "no hits; a C library may make a different system call, such as openat for open".into()
         }
         Subject::Accesses { memory, .. }
@@ -106,49 +101,33 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
                 output::plain(name)
             )
         }
-        _ if race_search.is_some() => "no races".into(),
+        Subject::Races(_) => "no races".into(),
         _ => "no hits".into(),
     };
     let has_files = !symbol_files.is_empty()
         || recordings.iter().any(|recording| recording.manifest.labels.contains_key(SymbolFile::LABEL));
-    let hint = if has_files && matches!(search.subject, Subject::Calls(_) | Subject::Accesses { .. }) {
-        ". A symbol file must be the build that the guest ran"
-    } else {
-        ""
-    };
+    let has_names = matches!(
+        search.subject,
+        Subject::Accesses { .. } | Subject::Calls(_) | Subject::Line { .. } | Subject::Syscalls(_)
+    );
+    let hint =
+        if has_files && has_names { ". A symbol file must be the build that the guest ran" } else { "" };
     let shows_callers = command.exceptions && search.limit == Some(1) && !output::is_machine_readable(format);
     let query = Query { question: Question::Search(search), symbol_files: symbol_files.clone() };
-    let mut answers = queries::start(cluster, query, targets, command.spans)?.with_options(options);
+    let mut answers = queries::start(cluster, query, targets, command.spans)?;
     let mut notes = Notes::default();
     let mut count = 0;
-    let mut races = races::Races::default();
     while let Some((id, answer)) = answers.next().await? {
         let Some(recording) = by_id.get(&id) else { continue };
         match answer {
-            Answer::Hits(hits)
-                if command.exceptions && hits.iter().any(|hit| hit.kind == HitKind::Interrupt) =>
-            {
-                return Err(coded(
-                    INCOMPATIBLE,
-                    "--exceptions needs nodes of release 0.7.0 or later; upgrade them",
-                ));
+            Answer::Races(races) => {
+                count += races.len();
+                races::print(&races, recording, is_selection, format)?;
             }
-            Answer::Hits(_) if race_search.is_some() => {
-                return Err(coded(
-                    INCOMPATIBLE,
-                    "`races` needs nodes of release 0.7.0 or later; upgrade them",
-                ));
-            }
-            Answer::Output(json) if let Some(search) = &race_search => races.add(&json, search)?,
-            Answer::Finished if let Some(search) = &race_search => {
-                count += std::mem::take(&mut races).print(search, recording, is_selection, format)?;
-            }
-            Answer::Hits(mut hits) => {
-                let values = detach_values(&mut hits, request.as_ref())?;
+            Answer::Hits(hits) => {
                 count += hits.len();
                 hit::print(
                     &hits,
-                    &values,
                     recording,
                     hit::Layout {
                         shows_recording: is_selection,
@@ -157,11 +136,11 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
                         symbols: &command.symbols.files,
                     },
                 )?;
-                for file in values.into_iter().filter_map(|values| values.unmatched) {
+                for file in hits.iter().filter_map(|one| one.values.as_ref()?.unmatched.as_ref()) {
                     notes.print(format!("no symbol file matches the code of {file}; pass the build that the guest ran with --symbols"));
                 }
                 // After a jump to a bad address, only the stack shows which code is at fault.
-                if let [hit] = &hits[..]
+                if let [Match { hit, .. }] = &hits[..]
                     && shows_callers
                     && hit.kind == HitKind::Exception
                     && hit.at.as_ref().is_some_and(|at| at.function.is_none())
@@ -173,7 +152,6 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
             }
             Answer::Note(note) => notes.print(note),
             Answer::Failed { code, message } => {
-                races = races::Races::default();
                 failures.add(recording, queries::failure(id, code, &message))?
             }
             _ => {}
@@ -189,38 +167,15 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
     }
 }
 
-/// Takes the values out of hits. An older node ignores the request, which matters unless it asks only for the defaults.
-fn detach_values(hits: &mut [Hit], request: Option<&ValueRequest>) -> Result<Vec<HitValues>> {
-    let is_optional = request.is_none_or(|request| *request == ValueRequest::default());
-    let detach =
-        |hit| request.and_then(|_| HitValues::detach(hit)).or_else(|| is_optional.then(HitValues::default));
-    let values: Option<_> = hits.iter_mut().map(detach).collect();
-    values.ok_or_else(|| {
-        coded(
-            INCOMPATIBLE,
-            "--print, --if, --process and --backtrace need nodes of release 0.7.0 or later; upgrade them",
-        )
-    })
-}
-
 /// Fails if the search has an unknown name or an invalid expression, so that a typo is reported before the recording is
 /// indexed.
 async fn check_names(
     cluster: &Cluster,
     recording: &Recording,
     search: &Search,
-    options: &QueryOptions,
     symbol_files: &[SymbolFile],
 ) -> Result<()> {
-    let mut search = search.clone();
-    if let Some(memory) = options.races.as_ref().and_then(|races| races.memory.clone()) {
-        search.subject = Subject::Accesses { memory, is_write: true, is_physical: false, value: None };
-    }
-    let query = Query { question: Question::Search(search), symbol_files: symbol_files.to_vec() };
+    let query = Query { question: Question::Search(search.clone()), symbol_files: symbol_files.to_vec() };
     let empty = v1::QueryTarget { before_icount: Some(0), ..queries::whole(recording.id()) };
-    let mut checked = QueryOptions::default();
-    checked.values = options.values.clone();
-    queries::first_hit(queries::start(cluster, query, vec![empty], None)?.with_options(checked))
-        .await
-        .map(drop)
+    queries::first_hit(queries::start(cluster, query, vec![empty], None)?).await.map(drop)
 }

@@ -7,9 +7,9 @@ use crate::exit::{DIVERGED, OK, TIMEOUT, USAGE, coded};
 use crate::output::{self, counted, grouped};
 use crate::work::queries;
 use anyhow::Result;
-use heddle_coordinator_client::queries::RunningQuery;
+use heddle_coordinator_client::answers::Answers;
 use heddle_node::qemu::install::uploaded::store_plugin;
-use heddle_proto::query::{Answer, Query, Question};
+use heddle_proto::question::{Answer, Query, Question};
 use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
@@ -58,7 +58,7 @@ fn read(path: &Path) -> std::io::Result<Vec<u8>> {
     }
 }
 
-async fn print(mut answers: RunningQuery, name: &str) -> Result<u8> {
+async fn print(mut answers: Answers, name: &str) -> Result<u8> {
     let mut spans = std::collections::BTreeMap::new();
     while let Some((id, answer)) = answers.next().await? {
         match answer {

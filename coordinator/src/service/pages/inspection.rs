@@ -5,21 +5,18 @@ mod timeline;
 use super::flame_graph::FlameGraph;
 use super::task_lanes::TaskLanes;
 use super::{Step, send};
-use crate::service::queries::Queries;
+use crate::service::queries::{Queries, needs_upgrade};
 use crate::service::stored_recordings::read_recording;
 use heddle_coordinator_client::Recording;
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_proto::query::console::{ConsoleLines, LineWindow, Middle};
 use heddle_proto::query::moment::{MachineMoment, MomentRequest};
-use heddle_proto::query::tasks::TaskRequest;
 use heddle_proto::query::values::{HitValues, Overwritten, ValueRequest};
-use heddle_proto::query::{
-    Answer, Coverage, Frame, Hit, Located, MemoryRef, QueryOptions, Question, Search, Subject,
-};
+use heddle_proto::query::{Coverage, Frame, Hit, Located, MemoryRef};
+use heddle_proto::question::{Answer, Match, Question, Search, Subject, TaskFilter};
 use heddle_proto::{Manifest, RecordingId, v1};
 use heddle_store::StoreClient;
-use serde::de::DeserializeOwned;
 use std::ops::Range;
 use std::sync::Arc;
 use timeline::TimelineCache;
@@ -45,9 +42,8 @@ pub struct ValuedHit {
 }
 
 impl ValuedHit {
-    fn new(mut hit: Hit) -> ValuedHit {
-        let HitValues { values, syscall, backtrace, unmatched, overwritten, .. } =
-            HitValues::detach(&mut hit).unwrap_or_default();
+    fn new(Match { hit, values }: Match) -> ValuedHit {
+        let HitValues { values, syscall, backtrace, unmatched, overwritten, .. } = values.unwrap_or_default();
         ValuedHit { hit, values, syscall, backtrace, unmatched, overwritten }
     }
 }
@@ -113,9 +109,11 @@ impl Inspection {
         middle: Middle,
         steps: &mpsc::Sender<Step<ConsoleLines>>,
     ) -> Result<(), Status> {
-        let mut options = QueryOptions::default();
-        options.lines = Some(LineWindow { middle, count: LINES });
-        self.ask_for_json(LineWindow::query().question, options, steps).await
+        let question = Question::ConsoleLines(LineWindow { middle, count: LINES });
+        match self.ask(question, 0..u64::MAX, steps).await?.into_iter().next() {
+            Some(Answer::ConsoleLines(lines)) => send(steps, Step::Item(lines)).await,
+            _ => Err(needs_upgrade()),
+        }
     }
 
     /// Sends the state of the machine at `icount`.
@@ -125,9 +123,10 @@ impl Inspection {
         request: MomentRequest,
         steps: &mpsc::Sender<Step<MachineMoment>>,
     ) -> Result<(), Status> {
-        let mut options = QueryOptions::default();
-        options.moment = Some(request);
-        self.ask_for_json(Question::Locate { pc: None, icount: Some(icount) }, options, steps).await
+        match self.ask(Question::Moment { icount, request }, 0..u64::MAX, steps).await?.into_iter().next() {
+            Some(Answer::Moment(moment)) => send(steps, Step::Item(*moment)).await,
+            _ => Err(needs_upgrade()),
+        }
     }
 
     /// Sends the last write to virtual memory before `icount`, if there is one.
@@ -142,10 +141,9 @@ impl Inspection {
             send(steps, Step::Note(limit.into())).await?;
         }
         let subject = Subject::Accesses { memory, is_write: true, is_physical: false, value: None };
-        let question = Question::Search(Search { subject, limit: Some(1), is_backward: true });
-        let mut options = QueryOptions::default();
-        options.values = Some(ValueRequest::default());
-        for answer in self.ask(question, options, 0..icount, steps).await? {
+        let values = Some(ValueRequest::default());
+        let question = Question::Search(Search { subject, limit: Some(1), is_backward: true, values });
+        for answer in self.ask(question, 0..icount, steps).await? {
             if let Answer::Hits(mut hits) = answer
                 && let Some(hit) = hits.pop()
             {
@@ -164,34 +162,22 @@ impl Inspection {
         is_backward: bool,
         steps: &mpsc::Sender<Step<Vec<ValuedHit>>>,
     ) -> Result<(), Status> {
-        let needs_values = request != ValueRequest::default();
-        let mut options = QueryOptions::default();
-        options.values = Some(request);
-        let question = Question::Search(Search { subject, limit: Some(HITS_MAX), is_backward });
+        let question =
+            Question::Search(Search { subject, limit: Some(HITS_MAX), is_backward, values: Some(request) });
         let mut found = vec![];
-        for answer in self.ask(question, options, icounts, steps).await? {
+        for answer in self.ask(question, icounts, steps).await? {
             if let Answer::Hits(hits) = answer {
                 found.extend(hits);
             }
-        }
-        if needs_values && found.iter().any(|hit| HitValues::detach(&mut hit.clone()).is_none()) {
-            return Err(needs_upgrade());
         }
         send(steps, Step::Item(found.into_iter().map(ValuedHit::new).collect())).await
     }
 
     /// Sends the switches between tasks.
     pub async fn task_lanes(&self, steps: &mpsc::Sender<Step<TaskLanes>>) -> Result<(), Status> {
-        let mut options = QueryOptions::default();
-        options.tasks.insert(TaskRequest::default()).only_switches = true;
-        let question = Question::Profile(Coverage::None);
-        let mut stream = self.inspector.queries.ask_within(
-            &self.caller,
-            self.manifest.id,
-            question,
-            options,
-            0..u64::MAX,
-        )?;
+        let question = Question::TaskSwitches(TaskFilter::default());
+        let mut stream =
+            self.inspector.queries.ask_within(&self.caller, self.manifest.id, question, 0..u64::MAX)?;
         let mut lanes = TaskLanes::default();
         while lanes.end.is_none()
             && let Some(answer) = stream.next().await
@@ -204,9 +190,7 @@ impl Inspection {
                     )
                     .await?
                 }
-                Answer::Output(json) => lanes.add(
-                    &serde_json::from_slice(&json).map_err(|error| Status::data_loss(error.to_string()))?,
-                ),
+                Answer::TaskSwitches(tasks) => lanes.add(&tasks),
                 Answer::Profile(profile) if !profile.stacks.is_empty() => return Err(needs_upgrade()),
                 Answer::Note(note) => send(steps, Step::Note(note)).await?,
                 _ => {}
@@ -224,9 +208,8 @@ impl Inspection {
         if icounts.start > icounts.end {
             return Err(Status::invalid_argument("the range ends before it starts"));
         }
-        let mut options = QueryOptions::default();
-        options.tasks = Some(TaskRequest::default());
-        for answer in self.ask(Question::Profile(Coverage::None), options, icounts, steps).await? {
+        let question = Question::Profile { coverage: Coverage::None, tasks: Some(TaskFilter::default()) };
+        for answer in self.ask(question, icounts, steps).await? {
             if let Answer::Profile(profile) = answer {
                 return send(steps, Step::Item(FlameGraph::new(&profile))).await;
             }
@@ -234,35 +217,17 @@ impl Inspection {
         Err(Status::internal("the query ended without a profile"))
     }
 
-    /// Sends the JSON that the options of a question ask for.
-    async fn ask_for_json<T: DeserializeOwned>(
-        &self,
-        question: Question,
-        options: QueryOptions,
-        steps: &mpsc::Sender<Step<T>>,
-    ) -> Result<(), Status> {
-        for answer in self.ask(question, options, 0..u64::MAX, steps).await? {
-            if let Answer::Output(json) = answer {
-                let item =
-                    serde_json::from_slice(&json).map_err(|error| Status::data_loss(error.to_string()))?;
-                return send(steps, Step::Item(item)).await;
-            }
-        }
-        Err(needs_upgrade())
-    }
-
     /// Sends the progress and the notes of a question, and returns its other answers.
     async fn ask<T>(
         &self,
         question: Question,
-        options: QueryOptions,
         icounts: Range<u64>,
         steps: &mpsc::Sender<Step<T>>,
     ) -> Result<Vec<Answer>, Status> {
         let first = self.manifest.first_icount(&self.row.snapshots);
         let end = icounts.end.min(self.row.committed_icount);
         let mut stream =
-            self.inspector.queries.ask_within(&self.caller, self.manifest.id, question, options, icounts)?;
+            self.inspector.queries.ask_within(&self.caller, self.manifest.id, question, icounts)?;
         let mut answers = vec![];
         let mut replayed = 0;
         while let Some(answer) = stream.next().await {
@@ -278,8 +243,4 @@ impl Inspection {
         }
         Ok(answers)
     }
-}
-
-fn needs_upgrade() -> Status {
-    Status::unimplemented("this needs nodes of release 0.7.0 or later; upgrade them")
 }

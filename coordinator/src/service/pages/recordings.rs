@@ -12,7 +12,8 @@ use heddle_coordinator_client::recordings::Listing;
 use heddle_link::caller::Caller;
 use heddle_link::channel::is_transient;
 use heddle_link::clock::unix_ms;
-use heddle_proto::query::{Answer, Hit, Question, Search, Subject};
+use heddle_proto::query::Hit;
+use heddle_proto::question::{Answer, Question, Search, Subject};
 use heddle_proto::run::RunFailure;
 use heddle_proto::selector::{Selector, Term};
 use heddle_proto::view::{RecordingView, View};
@@ -262,8 +263,7 @@ impl RecordingPages {
         let has_console =
             |view: &RecordingView| view.committed_events > 0 || view.state == RecordingState::Recording;
         for recording in recordings.into_iter().filter(|recording| has_console(&recording.view)) {
-            let search =
-                Search { subject: Subject::Console(text.into()), limit: Some(1), is_backward: false };
+            let search = Search::first(Subject::Console(text.into()));
             let queries = self.queries.clone();
             let caller = caller.clone();
             searches.spawn(async move {
@@ -271,7 +271,7 @@ impl RecordingPages {
             });
         }
         let first_hit = |answer| match answer {
-            Answer::Hits(hits) => hits.into_iter().next(),
+            Answer::Hits(hits) => hits.into_iter().next().map(|first| first.hit),
             _ => None,
         };
         let mut found = vec![];

@@ -3,7 +3,7 @@
 use super::cache_hints::CacheHints;
 use super::node_slots::{NodeSlots, Slot};
 use super::ordered::{self, Task};
-use super::{Asked, client_gone};
+use super::{Asked, client_gone, interpret};
 use crate::service::jobs::Jobs;
 use crate::service::node_connector::NodeConnector;
 use crate::work::job::Span;
@@ -11,9 +11,8 @@ use crate::work::plan::{self, Limits};
 use heddle_coordinator_client::queries::AnswerStream;
 use heddle_link::channel::is_transient;
 use heddle_proto::manifest::Manifest;
-use heddle_proto::query::{
-    Answer, HAS_CACHE_HEADER, ONLY_KNOWN_HEADER, Question, Search, SpanDetails, Stitcher, Subject,
-};
+use heddle_proto::query::{Answer, HAS_CACHE_HEADER, ONLY_KNOWN_HEADER, SpanDetails, Stitcher};
+use heddle_proto::question::{self, Question, Search, Subject};
 use heddle_proto::v1;
 use heddle_proto::v1::span_queries_client::SpanQueriesClient;
 use std::collections::{HashSet, VecDeque};
@@ -73,9 +72,9 @@ impl RecordingQuery {
     pub(super) async fn run(self: Arc<Self>, answers: &mpsc::Sender<Answer>) -> Result<(), Status> {
         let spans = self.plan();
         // Saving a snapshot can change a device, so a profile does not rely on the digest of one.
-        let serial = match self.asked.query.question {
-            Question::Profile(_) => self.split(1).pop(),
-            _ => spans.iter().max_by_key(|span| span.from_icount).map(Span::extended_to_power_on),
+        let serial = match self.question().has_profile() {
+            true => self.split(1).pop(),
+            false => spans.iter().max_by_key(|span| span.from_icount).map(Span::extended_to_power_on),
         };
         let Some(serial) = serial.filter(|serial| spans != [serial.clone()]) else {
             return self.join(spans, None, answers).await;
@@ -85,8 +84,12 @@ impl RecordingQuery {
         }
         // QEMU does not restore the state of every device from a snapshot.
         let may_fall_back =
-            self.manifest.qemu().is_some() && !matches!(self.asked.query.question, Question::Plugin { .. });
+            self.manifest.qemu().is_some() && !matches!(self.question(), Question::Plugin { .. });
         self.join(spans, may_fall_back.then_some(serial), answers).await
+    }
+
+    fn question(&self) -> &Question {
+        &self.asked.query.question
     }
 
     fn slots(&self) -> usize {
@@ -101,19 +104,18 @@ impl RecordingQuery {
     fn plan(&self) -> Vec<Span> {
         let from = self.target.from_icount;
         let before = self.target.before_icount;
-        let search = match &self.asked.query.question {
-            Question::Locate { .. } | Question::Search(Search { subject: Subject::Console(_), .. }) => {
-                return self.split(1);
-            }
-            Question::Search(search) => Some(search),
-            Question::Profile(_) | Question::Plugin { .. } => None,
-        };
+        if self.question().reads_console()
+            || matches!(self.question(), Question::Locate { .. } | Question::Moment { .. })
+        {
+            return self.split(1);
+        }
+        let search = self.question().search();
         // The node only checks the names in a search of an empty range.
         if search.is_some() && before.is_some_and(|before| before <= from) {
             return self.split(1);
         }
         // A profile needs the spans before its range too, because they know the callers of the first stack.
-        let profile_end = before.filter(|_| matches!(self.asked.query.question, Question::Profile(_)));
+        let profile_end = before.filter(|_| self.question().has_profile());
         let may_skip_spans = profile_end.is_some()
             || search.is_some_and(|search| search.limit.is_some() || from > 0 || before.is_some());
         let mut spans = self.split(match self.asked.spans {
@@ -137,12 +139,8 @@ impl RecordingQuery {
                 spans.reverse();
             }
             // Some process always waits in a system call, so each span would replay most of the later ones.
-            let waits = self
-                .asked
-                .options
-                .values
-                .as_ref()
-                .is_some_and(|values| values.syscalls && values.may_need_results());
+            let waits = matches!(search.subject, Subject::Syscalls(_))
+                && search.values.as_ref().is_some_and(|values| values.may_need_results());
             if waits && self.asked.spans == 0 && search.limit.is_none() {
                 return merged(&spans);
             }
@@ -175,15 +173,12 @@ impl RecordingQuery {
         mut serial: Option<Span>,
         answers: &mpsc::Sender<Answer>,
     ) -> Result<(), Status> {
-        let search = match &self.asked.query.question {
-            Question::Search(search) => Some(search),
-            _ => None,
-        };
+        let search = self.question().search();
         let mut wanted = search.and_then(|search| search.limit).unwrap_or(u64::MAX);
         let mut unanswered = VecDeque::from(spans.clone());
         let mut started = self.start(spans, self.target.clone(), wanted < u64::MAX);
         let mut has_fallen_back = false;
-        let task_request = self.asked.options.tasks.as_ref();
+        let task_request = self.question().task_request();
         let mut stitcher = Stitcher::default();
         let mut notes = HashSet::new();
         let mut last_hit = None;
@@ -214,14 +209,15 @@ impl RecordingQuery {
             while answer != Answer::Finished {
                 replays += usize::from(matches!(answer, Answer::Replayed(_)));
                 let forwarded = match answer {
-                    Answer::Output(json) if task_request.is_some_and(|request| !request.only_switches) => {
-                        details = serde_json::from_slice(&json)
-                            .map_err(|error| Status::data_loss(error.to_string()))?;
+                    Answer::Output(_) if matches!(self.question(), Question::Profile { .. }) => {
+                        if let question::Answer::SpanDetails(of_span) = interpret(answer, self.question())? {
+                            details = of_span;
+                        }
                         None
                     }
                     Answer::SpanProfile(profile) => {
                         if details.tasks.is_none()
-                            && task_request.is_some_and(|request| request.process.is_some())
+                            && task_request.as_ref().is_some_and(|request| request.process.is_some())
                         {
                             return Err(Status::unimplemented(
                                 "--process needs nodes of release 0.7.0 or later; upgrade them",
@@ -262,7 +258,7 @@ impl RecordingQuery {
                 started = self.start(unanswered.clone().into(), self.target.clone(), false);
             }
         }
-        if matches!(self.asked.query.question, Question::Profile(_)) {
+        if self.question().has_profile() {
             let profile = stitcher.finish();
             let first = self.manifest.first_icount(&self.row.snapshots);
             if !profile.fits(&self.target, first..self.row.committed_icount) {
@@ -357,7 +353,7 @@ impl RecordingQuery {
         let mut stream = AnswerStream::new(response.into_inner());
         let first = stream.next().await?.1;
         if has_cache {
-            let is_search = matches!(self.asked.query.question, Question::Search(_));
+            let is_search = self.question().search().is_some();
             self.hints.add(&message, node, is_search && matches!(first, Answer::Replayed(_)));
         }
         Ok((first, stream))

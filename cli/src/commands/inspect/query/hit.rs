@@ -10,6 +10,7 @@ use heddle_proto::RecordingId;
 use heddle_proto::finding::shell_quote;
 use heddle_proto::query::values::{HitValues, Overwritten};
 use heddle_proto::query::{Frame, Hex, Hit, HitKind};
+use heddle_proto::question::Match;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -80,13 +81,15 @@ pub(super) struct Layout<'a> {
 }
 
 /// Prints hits of one recording, each with its values.
-pub(super) fn print(hits: &[Hit], values: &[HitValues], recording: &Recording, layout: Layout) -> Result<()> {
+pub(super) fn print(hits: &[Match], recording: &Recording, layout: Layout) -> Result<()> {
     let Layout { shows_recording, is_line, format, symbols } = layout;
     let id = recording.id();
     let name = &recording.manifest.name;
     let prefix = if shows_recording { format!("{}  ", plain(name)) } else { String::new() };
     let width = grouped(recording.row.committed_icount).len();
-    let line = |(hit, values): (&Hit, &HitValues)| {
+    let no_values = HitValues::default();
+    let line = |Match { hit, values }: &Match| {
+        let values = values.as_ref().unwrap_or(&no_values);
         let find_writer =
             values.overwritten.as_ref().map(|search| writer_command(search, id, hit.icount, symbols));
         Ok(match format {
@@ -113,7 +116,7 @@ pub(super) fn print(hits: &[Hit], values: &[HitValues], recording: &Recording, l
             }
         })
     };
-    output::line(hits.iter().zip(values).map(line).collect::<Result<Vec<String>>>()?.join("\n"))
+    output::line(hits.iter().map(line).collect::<Result<Vec<String>>>()?.join("\n"))
 }
 
 fn writer_command(search: &Overwritten, id: RecordingId, before: u64, symbols: &[String]) -> String {

@@ -5,14 +5,15 @@ use crate::exit::{USAGE, coded};
 use anyhow::Result;
 use heddle_proto::query::race::RaceSearch;
 use heddle_proto::query::values::ValueRequest;
-use heddle_proto::query::{LAST_HITS_MAX, QueryOptions, Search, Subject, check_code};
+use heddle_proto::query::{LAST_HITS_MAX, check_code};
+use heddle_proto::question::{Search, Subject};
 
 const QUESTIONS: [&str; 8] = ["writes", "reads", "calls", "line", "syscalls", "traps", "races", "console"];
 const EXPECTED: &str = "expected writes MEMORY, reads MEMORY, calls FUNCTION, line FILE:LINE, syscalls [NAMES], traps, \
      races [MEMORY] or console TEXT";
 
-/// Returns the name of the recording, which is empty with a selector, the search and its options.
-pub(super) fn parse(command: &Query, format: Format) -> Result<(&str, Search, QueryOptions)> {
+/// Returns the name of the recording, which is empty with a selector, and the search.
+pub(super) fn parse(command: &Query, format: Format) -> Result<(&str, Search)> {
     let usage = |text: String| coded(USAGE, text);
     let words = Vec::from_iter(command.words.iter().map(String::as_str));
     let is_question = |word: &&str| QUESTIONS.contains(word);
@@ -30,6 +31,7 @@ pub(super) fn parse(command: &Query, format: Format) -> Result<(&str, Search, Qu
     };
     let parse_memory =
         |memory: &str| memory.parse().map_err(|error| usage(format!("invalid memory {memory:?}: {error}")));
+    let limit = command.limit.or((command.first || command.last).then_some(1));
     let subject = match question {
         [kind @ ("writes" | "reads"), memory] => Subject::Accesses {
             memory: parse_memory(memory)?,
@@ -39,10 +41,15 @@ pub(super) fn parse(command: &Query, format: Format) -> Result<(&str, Search, Qu
         },
         [kind @ ("calls" | "line"), name] => {
             check_code(kind, name).map_err(|error| usage(error.to_string()))?;
-            Subject::Calls(name.to_string())
+            Subject::code(name)
         }
-        ["syscalls", names @ ..] => Subject::Calls(names.join(",")),
-        ["traps"] | ["races"] | ["races", _] => Subject::Traps,
+        ["syscalls", names @ ..] => Subject::Syscalls(names.join(",")),
+        ["traps"] if command.exceptions => Subject::Exceptions,
+        ["traps"] => Subject::Traps,
+        ["races", memory @ ..] if memory.len() <= 1 => {
+            let memory = memory.first().map(|memory| parse_memory(memory)).transpose()?;
+            Subject::Races(RaceSearch { memory, is_backward: command.last, limit })
+        }
         ["console", ""] => return Err(usage("the console text to search for is empty".into())),
         ["console", text] => Subject::Console(text.to_string()),
         ["console", _, _, ..] => return Err(usage("put the console text in quotes".into())),
@@ -55,20 +62,16 @@ pub(super) fn parse(command: &Query, format: Format) -> Result<(&str, Search, Qu
     if command.exceptions && question != ["traps"] {
         return Err(usage("--exceptions applies only to `traps`".into()));
     }
-    let limit = command.limit.or((command.first || command.last).then_some(1));
     if command.last && limit > Some(LAST_HITS_MAX) {
         return Err(usage(format!("with --last, --limit can be at most {LAST_HITS_MAX}")));
     }
-    let mut options = QueryOptions::default();
-    options.only_exceptions = command.exceptions;
-    options.values = value_request(command, question[0], format)?;
-    if let ["races", memory @ ..] = question {
-        let memory = memory.first().map(|memory| parse_memory(memory)).transpose()?;
-        options.races = Some(RaceSearch { memory, is_backward: command.last, limit });
+    let values = value_request(command, question[0], format)?;
+    let search = match subject {
         // Each race is counted in all spans.
-        return Ok((name, Search { subject, limit: None, is_backward: false }, options));
-    }
-    Ok((name, Search { subject, limit, is_backward: command.last }, options))
+        Subject::Races(_) => Search::all(subject),
+        _ => Search { subject, limit, is_backward: command.last, values },
+    };
+    Ok((name, search))
 }
 
 /// Returns the expressions to evaluate at each hit of a question, if there are any.
@@ -77,8 +80,8 @@ fn value_request(command: &Query, question: &str, format: Format) -> Result<Opti
     request.conditions = command.conditions.clone();
     request.process = command.process.clone();
     request.backtrace = command.backtrace;
-    request.syscalls = question == "syscalls";
-    let is_explicit = request != ValueRequest::default() || !command.print.is_empty();
+    let is_explicit =
+        request != ValueRequest::default() || !command.print.is_empty() || question == "syscalls";
     if is_explicit && matches!(question, "races" | "console") {
         return Err(coded(
             USAGE,

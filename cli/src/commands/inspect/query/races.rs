@@ -1,4 +1,4 @@
-//! Joins and prints the races that the spans of a recording report.
+//! Prints races.
 
 use super::hit::{self, HitView};
 use crate::args::Format;
@@ -6,13 +6,11 @@ use crate::catalog::recordings::Recording;
 use crate::output::divergence::debug_command;
 use crate::output::source::backtrace_lines;
 use crate::output::{self, grouped, plain};
-use anyhow::{Context, Result};
+use anyhow::Result;
 use heddle_proto::RecordingId;
 use heddle_proto::query::Frame;
-use heddle_proto::query::race::{Race, RaceKind, RaceSearch};
+use heddle_proto::query::race::{Race, RaceKind};
 use serde::Serialize;
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 
 /// The maximum number of an access's callers in the text output.
 const CALLERS_SHOWN: usize = 8;
@@ -40,53 +38,23 @@ struct StepView<'a> {
     backtrace: &'a [Frame],
 }
 
-/// The races of one recording so far, by their instructions.
-#[derive(Default)]
-pub(super) struct Races(HashMap<Vec<(bool, u64)>, Race>);
-
-impl Races {
-    /// Adds the answer of the next span.
-    pub(super) fn add(&mut self, json: &[u8], search: &RaceSearch) -> Result<()> {
-        for race in
-            serde_json::from_slice::<Vec<Race>>(json).context("cannot parse a node's list of races")?
-        {
-            match self.0.entry(race.instructions()) {
-                Entry::Vacant(entry) => drop(entry.insert(race)),
-                Entry::Occupied(mut known) if search.is_backward => {
-                    let count = known.get().count + race.count;
-                    known.insert(Race { count, ..race });
-                }
-                Entry::Occupied(mut known) => known.get_mut().count += race.count,
-            }
-        }
-        Ok(())
+/// Prints the races of a recording. With `shows_recording`, each starts with the recording's name.
+pub(super) fn print(
+    races: &[Race],
+    recording: &Recording,
+    shows_recording: bool,
+    format: Format,
+) -> Result<()> {
+    let name = &recording.manifest.name;
+    let prefix = if shows_recording { format!("{}  ", plain(name)) } else { String::new() };
+    for race in races {
+        output::line(match format {
+            Format::Json | Format::Yaml => serde_json::to_string(&view(race, recording.id(), name))?,
+            Format::Name => format!("{prefix}{}", race.icount()),
+            Format::Table | Format::Wide => format!("{prefix}{}", text(race, recording.id())),
+        })?;
     }
-
-    /// Prints the races, and returns their number. With `shows_recording`, each starts with the recording's name.
-    pub(super) fn print(
-        self,
-        search: &RaceSearch,
-        recording: &Recording,
-        shows_recording: bool,
-        format: Format,
-    ) -> Result<usize> {
-        let mut races = Vec::from_iter(self.0.into_values());
-        races.sort_by_cached_key(|race| (race.icount(), race.instructions()));
-        if search.is_backward {
-            races.reverse();
-        }
-        races.truncate(search.limit.map_or(usize::MAX, |limit| limit as usize));
-        let name = &recording.manifest.name;
-        let prefix = if shows_recording { format!("{}  ", plain(name)) } else { String::new() };
-        for race in &races {
-            output::line(match format {
-                Format::Json | Format::Yaml => serde_json::to_string(&view(race, recording.id(), name))?,
-                Format::Name => format!("{prefix}{}", race.icount()),
-                Format::Table | Format::Wide => format!("{prefix}{}", text(race, recording.id())),
-            })?;
-        }
-        Ok(races.len())
-    }
+    Ok(())
 }
 
 /// Returns the JSON form of a race.
