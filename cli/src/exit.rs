@@ -1,12 +1,12 @@
 //! The exit codes of `heddle`, and the mapping from errors to exit codes. Scripts depend on these values.
 
 use heddle_coordinator_client::Error as ClientError;
+use heddle_inspect::error::QueryError;
 use heddle_link::channel::{self, is_certificate_error};
 use heddle_node::builtin::record::BadRequest;
-use heddle_node::error::{Inconclusive, QueryError};
+use heddle_node::error::{Inconclusive, needs_another_build};
 use heddle_node::input_file::BadFile;
 use heddle_node::qemu::record::MissingFile;
-use heddle_node::worker::needs_another_build;
 use heddle_proto::manifest::ManifestError;
 use heddle_proto::report::{Conclusion, Judgement};
 use heddle_qemu::command::Refusals;

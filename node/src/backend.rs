@@ -5,6 +5,7 @@
 
 mod builtin;
 mod context;
+mod inspection;
 mod other_release;
 mod own_output;
 mod qemu;
@@ -12,23 +13,21 @@ mod rerun;
 mod substitute;
 
 pub use context::{Emulators, TaskContext};
-pub(crate) use qemu::{run_user_plugin, with_paused_qemu};
+pub(crate) use inspection::send_console;
 pub use rerun::{CHANGED_FROM, JOB, Rerun, shows_serial_file};
 
-use crate::builtin::debug::RecordingOrigin;
 use crate::console::{Console, Watermarks};
 use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
+use crate::error::BackendError;
 use crate::gdb_server::{DebugOptions, GdbServer};
-use crate::guest_symbols::GuestSymbols;
-use crate::observe::{Moment, Observed};
-use crate::paused::PausedMachine;
-use crate::probe::Probe;
 use anyhow::{Context, Result};
+use heddle_inspect::probe::Probe;
+use heddle_inspect::replayer::{Observed, Visitor};
 use heddle_observe::job::Job;
 use heddle_proto::verdict::{Finding, Overrides};
 use heddle_proto::{EmulatorSpec, Manifest, RecordingId, v1};
-use heddle_symbols::{Backtrace, Kallsyms};
+use heddle_symbols::Kallsyms;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,10 +44,15 @@ pub trait Backend: Sync {
         rerun: &Rerun<'_>,
         console: Console,
         watermarks: Watermarks,
-    ) -> Result<Recorded>;
+    ) -> Result<Recorded, BackendError>;
 
     /// Replays a span. A divergence is a result, not an error.
-    async fn replay(&self, recording: &Recording, span: SpanRequest, control: Control) -> Result<Replayed>;
+    async fn replay(
+        &self,
+        recording: &Recording,
+        span: SpanRequest,
+        control: Control,
+    ) -> Result<Replayed, BackendError>;
 
     /// Replays a span and adds up to `count` evenly spaced snapshots to the recording. Returns their icounts.
     async fn index(
@@ -57,7 +61,7 @@ pub trait Backend: Sync {
         span: SpanRequest,
         count: u32,
         control: Control,
-    ) -> Result<Vec<u64>>;
+    ) -> Result<Vec<u64>, BackendError>;
 
     /// Replays a span twice, once as it was recorded and once with the changes that `span` specifies, and
     /// finds the first difference between the two replays.
@@ -70,10 +74,15 @@ pub trait Backend: Sync {
         span: SpanRequest,
         every_instruction: bool,
         control: Control,
-    ) -> Result<Comparison>;
+    ) -> Result<Comparison, BackendError>;
 
     /// Replays up to `icount`, pauses there, and starts a gdb server.
-    async fn debug(&self, recording: &Recording, icount: u64, options: DebugOptions) -> Result<GdbServer>;
+    async fn debug(
+        &self,
+        recording: &Recording,
+        icount: u64,
+        options: DebugOptions,
+    ) -> Result<GdbServer, BackendError>;
 
     /// Replays a span on the recorded build, and collects the hits or the profile that `job` describes. If there is a
     /// probe, it gets the hits, and is returned.
@@ -84,16 +93,16 @@ pub trait Backend: Sync {
         job: Arc<Job>,
         probe: Option<Probe>,
         control: Control,
-    ) -> Result<(Observed, Option<Probe>)>;
+    ) -> Result<(Observed, Option<Probe>), BackendError>;
 
-    /// Replays past some moments, which must be in order, and unwinds the stack at each. Also returns the last one's CPU.
-    async fn unwind(
+    /// Replays up to `icount`, and calls `visit` there on a blocking thread.
+    async fn pause(
         &self,
         recording: &Recording,
-        moments: Vec<Moment>,
-        symbols: Arc<GuestSymbols>,
+        icount: u64,
+        visit: Visitor,
         control: Control,
-    ) -> Result<(Vec<Backtrace>, u32)>;
+    ) -> Result<(), BackendError>;
 
     /// Searches the guest's memory for the symbols of a running Linux. The memory is that of the last snapshot, or that
     /// of a later state if a replay of at most `instructions_max` instructions is needed to get one.
@@ -102,15 +111,23 @@ pub trait Backend: Sync {
         recording: &Recording,
         instructions_max: u64,
         control: Control,
-    ) -> Result<Option<Kallsyms>>;
+    ) -> Result<Option<Kallsyms>, BackendError>;
 
     /// Returns the first icount at which the guest's clock has reached `time`, or `None` if it never does.
-    async fn icount_at_time(&self, recording: &Recording, time: Duration) -> Result<Option<u64>>;
+    async fn icount_at_time(
+        &self,
+        recording: &Recording,
+        time: Duration,
+    ) -> Result<Option<u64>, BackendError>;
 
     /// Returns the icount at which each byte of the console was printed.
     ///
     /// `replayed` must be a replay of the whole recording with [`Control::collect_console_icounts`] set.
-    async fn console_icounts(&self, recording: &Recording, replayed: &Replayed) -> Result<Vec<u64>>;
+    async fn console_icounts(
+        &self,
+        recording: &Recording,
+        replayed: &Replayed,
+    ) -> Result<Vec<u64>, BackendError>;
 }
 
 /// Returns the backend for the emulator that made a recording.
@@ -119,22 +136,6 @@ pub fn backend_for(manifest: &Manifest) -> &'static dyn Backend {
         EmulatorSpec::Builtin { .. } => &builtin::BuiltinBackend,
         EmulatorSpec::Qemu(_) => &qemu::QemuBackend,
     }
-}
-
-/// Replays up to `icount` on either emulator, and calls `inspect` there on a blocking thread.
-pub(crate) async fn with_paused<T: Send + 'static>(
-    recording: &Recording,
-    icount: u64,
-    control: Control,
-    inspect: impl Fn(&mut dyn PausedMachine) -> Result<T> + Send + Sync + 'static,
-) -> Result<T> {
-    let Recording { context, manifest, .. } = recording;
-    if manifest.qemu().is_some() {
-        return with_paused_qemu(recording, icount, control, move |paused| inspect(paused)).await;
-    }
-    let origin = RecordingOrigin::fetch(&context.store, &context.blocks, manifest.id).await?;
-    let _slot = control.acquire_slot().await;
-    origin.inspect(move |origin| inspect(&mut origin.session_exactly_at(icount, &control)?.machine())).await
 }
 
 /// A stored recording, together with the clients and emulators that are needed to work on it.
@@ -169,7 +170,7 @@ impl Recording {
     }
 
     /// Replays the whole recording with `build`, or with the recorded build if that is `None`.
-    pub async fn replay(&self, build: Option<String>, control: Control) -> Result<Replayed> {
+    pub async fn replay(&self, build: Option<String>, control: Control) -> Result<Replayed, BackendError> {
         self.backend().replay(self, SpanRequest { build, ..SpanRequest::default() }, control).await
     }
 }

@@ -30,8 +30,6 @@ pub struct Control {
     /// The ticket with which the task waits for one of the worker node's execution slots. `None` for a local
     /// command, whose concurrency is not limited.
     pub slot: Option<SlotTicket>,
-    /// Set if the task has left out a part of its result after an error. Such a result is not cached.
-    pub incomplete: Arc<AtomicBool>,
 }
 
 impl Control {
@@ -43,15 +41,6 @@ impl Control {
     /// Waits until the task may run an emulator. Dropping the returned permit frees the slot.
     pub(crate) async fn acquire_slot(&self) -> Option<OwnedSemaphorePermit> {
         self.slot.as_ref()?.acquire().await
-    }
-
-    pub(crate) fn mark_incomplete(&self) {
-        self.incomplete.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns whether the task has neither left out a part of its result nor been cancelled.
-    pub(crate) fn is_complete(&self) -> bool {
-        !self.incomplete.load(Ordering::Relaxed) && !self.cancel.load(Ordering::Relaxed)
     }
 
     /// Runs `work`, and drops it if the task is cancelled.

@@ -13,12 +13,11 @@
 //! | all other modules | small types that the layers above share |
 #![forbid(unsafe_code)]
 
+pub mod answer_cache;
 pub mod archive;
 pub mod backend;
 pub mod blocks;
-pub mod bounds;
 pub mod builtin;
-pub mod cache;
 pub mod chaos;
 pub mod completeness;
 pub mod console;
@@ -29,15 +28,10 @@ pub mod disk_image;
 pub mod error;
 pub mod gdb_server;
 pub mod guest;
-pub mod guest_symbols;
 pub mod input_file;
 pub mod input_script;
 mod metrics;
-pub mod observe;
-pub mod paused;
-pub mod probe;
 pub mod qemu;
-pub mod query;
 pub mod recovery;
 mod replaced_file;
 pub mod replacement;

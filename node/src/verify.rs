@@ -6,6 +6,7 @@
 mod builtin;
 mod live_log;
 mod qemu;
+pub mod range;
 
 use crate::backend::Recording;
 use crate::control::{Control, Replayed};
@@ -44,7 +45,7 @@ async fn replay(recording: &Recording, control: Control) -> Result<Replayed> {
         }
     }
     let row = spawn_blocking(move || log.wait_for_end().map(|()| log.row().clone())).await??;
-    Recording { row, ..recording.clone() }.replay(None, control).await
+    Ok(Recording { row, ..recording.clone() }.replay(None, control).await?)
 }
 
 /// Cancels a replay whose caller has stopped waiting. Its thread would otherwise run for as long as the guest.

@@ -1,5 +1,6 @@
 //! The worker of a node: leases tasks from the coordinator, executes them, and reports their results.
 
+mod console_index;
 mod execute;
 mod follow;
 mod heartbeat;
@@ -11,7 +12,6 @@ mod task_build;
 use crate::backend::{Emulators, TaskContext};
 use crate::blocks::DiskCache;
 use crate::control::Control;
-use crate::error::Unsupported;
 use crate::guest::GuestConsoles;
 use crate::qemu::install::offer::QemuOffer;
 use crate::qemu::install::uploaded::UploadedEmulators;
@@ -30,7 +30,6 @@ use heddle_proto::v1::node_server::{Node, NodeServer};
 use heddle_proto::v1::queries_client::QueriesClient;
 use heddle_proto::v1::span_queries_server::SpanQueriesServer;
 use heddle_proto::verification::FOLLOWER;
-use heddle_replay_engine::builds::UnknownBuild;
 use heddle_replay_engine::machine::MachineVersion;
 use heddle_store::StoreClient;
 use memory::MemoryBudget;
@@ -50,11 +49,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The suffix that a node appends to a build name to advertise that it can run that build with injected
 /// faults.
 const INJECTED_FAULT_SUFFIX: &str = "+flip";
-
-/// Returns whether the error means that a different emulator build is needed.
-pub fn needs_another_build(cause: &(dyn std::error::Error + 'static)) -> bool {
-    cause.is::<UnknownBuild>() || cause.is::<Unsupported>()
-}
 
 /// The configuration of a node.
 #[derive(Clone, Debug)]

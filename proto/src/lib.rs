@@ -23,6 +23,8 @@ pub mod question;
 mod recording_view;
 pub mod recovery;
 pub mod report;
+#[doc(hidden)]
+pub mod riscv;
 pub mod run;
 mod selectable;
 pub mod selector;

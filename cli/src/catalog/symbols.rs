@@ -4,7 +4,8 @@ use super::recordings::Recording;
 use crate::args::ExtraSymbols;
 use crate::cluster::Cluster;
 use anyhow::{Context, Result};
-use heddle_node::symbol_files::{self, LocalSymbolFile};
+use heddle_inspect::symbol_file::LocalSymbolFile;
+use heddle_node::symbol_files;
 use heddle_proto::query::SymbolFile;
 
 /// Reads and checks the files that `--symbols` options name.

@@ -1,4 +1,4 @@
-//! Connects the commands that inspect a recording to the queries in `heddle_node`.
+//! Connects the commands that inspect a recording to the emulators of this host.
 
 use crate::args::{ExtraSymbols, PositionArg};
 use crate::catalog::recordings::Recording;
@@ -6,8 +6,8 @@ use crate::catalog::symbols::read_symbol_files;
 use crate::cluster::Cluster;
 use crate::output;
 use anyhow::Result;
+use heddle_inspect::location::{self, Location};
 use heddle_node::backend::{self, Emulators, TaskContext};
-use heddle_node::query::location::{self, Location};
 use std::path::PathBuf;
 
 /// Prepares a recording for replays and queries in this process.
@@ -53,5 +53,5 @@ impl From<&PositionArg> for Location {
 
 /// Returns the icount of a location that was given on the command line.
 pub async fn icount(cluster: &Cluster, recording: &Recording, place: &PositionArg) -> Result<u64> {
-    location::resolve(&open_locally(cluster, recording, &[]), &place.into()).await
+    location::resolve(&open_locally(cluster, recording, &[]).inspect(Default::default()), &place.into()).await
 }

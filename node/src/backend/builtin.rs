@@ -5,26 +5,27 @@
 
 use super::{Backend, Comparison, Recording, Rerun, SpanRequest, TaskContext, rerun};
 use crate::blocks::BlockCache;
-use crate::bounds::bounds_before;
 use crate::builtin::debug::RecordingOrigin;
+use crate::builtin::paused::Paused;
 use crate::builtin::range::note_unchecked_end;
 use crate::builtin::replay::Span;
 use crate::builtin::{compare, debug, index, observe, paused, record, replay};
 use crate::console::{Console, Watermarks};
 use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
+use crate::error::BackendError;
 use crate::gdb_server::{DebugOptions, GdbServer};
-use crate::guest_symbols::GuestSymbols;
-use crate::observe::{Moment, Observed};
-use crate::probe::Probe;
 use anyhow::Result;
+use heddle_inspect::bounds::bounds_before;
+use heddle_inspect::probe::Probe;
+use heddle_inspect::replayer::{Observed, Visitor};
 use heddle_link::telemetry::part_of_trace;
 use heddle_observe::job::Job;
 use heddle_proto::v1::SpanBounds;
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::RecordingState;
 use heddle_replay_engine::Build;
-use heddle_symbols::{Backtrace, Kallsyms};
+use heddle_symbols::Kallsyms;
 use std::sync::Arc;
 use std::time::Duration;
 use tracing::{Instrument, info_span};
@@ -39,11 +40,18 @@ impl Backend for BuiltinBackend {
         rerun: &Rerun<'_>,
         console: Console,
         watermarks: Watermarks,
-    ) -> Result<Recorded> {
+    ) -> Result<Recorded, BackendError> {
         let TaskContext { store, blocks, coordinator_address, .. } = &template.context;
         let request = rerun::builtin(blocks, &template.manifest, rerun).await?;
-        record::record(store, Some(coordinator_address.clone()), request, console, watermarks, &mut |_| {})
-            .await
+        Ok(record::record(
+            store,
+            Some(coordinator_address.clone()),
+            request,
+            console,
+            watermarks,
+            &mut |_| {},
+        )
+        .await?)
     }
 
     async fn replay(
@@ -51,7 +59,7 @@ impl Backend for BuiltinBackend {
         recording: &Recording,
         request: SpanRequest,
         mut control: Control,
-    ) -> Result<Replayed> {
+    ) -> Result<Replayed, BackendError> {
         let (span, build) = fetch(recording, &request).await?;
         let blocks = span.blocks();
         let span = blocks.unless_disk_failed(compare::with_overrides(span, &request.overrides).await)?;
@@ -80,10 +88,10 @@ impl Backend for BuiltinBackend {
         span: SpanRequest,
         count: u32,
         control: Control,
-    ) -> Result<Vec<u64>> {
+    ) -> Result<Vec<u64>, BackendError> {
         let (span, build) = fetch(recording, &span).await?;
         let _slot = control.acquire_slot().await;
-        run(span.blocks(), index::index(&recording.context.store, span, build, count, control)).await
+        Ok(run(span.blocks(), index::index(&recording.context.store, span, build, count, control)).await?)
     }
 
     async fn compare(
@@ -92,7 +100,7 @@ impl Backend for BuiltinBackend {
         request: SpanRequest,
         every_instruction: bool,
         control: Control,
-    ) -> Result<Comparison> {
+    ) -> Result<Comparison, BackendError> {
         let (span, build) = fetch(recording, &request).await?;
         let _slot = control.acquire_slot().await;
         let (finding, replayed_instructions) = if request.overrides.is_empty() {
@@ -103,8 +111,13 @@ impl Backend for BuiltinBackend {
         Ok(Comparison { finding, replayed_instructions, explanation: None })
     }
 
-    async fn debug(&self, recording: &Recording, icount: u64, options: DebugOptions) -> Result<GdbServer> {
-        debug::serve(origin(recording).await?, icount, options).await
+    async fn debug(
+        &self,
+        recording: &Recording,
+        icount: u64,
+        options: DebugOptions,
+    ) -> Result<GdbServer, BackendError> {
+        Ok(debug::serve(origin(recording).await?, icount, options).await?)
     }
 
     async fn observe(
@@ -114,22 +127,24 @@ impl Backend for BuiltinBackend {
         job: Arc<Job>,
         probe: Option<Probe>,
         control: Control,
-    ) -> Result<(Observed, Option<Probe>)> {
+    ) -> Result<(Observed, Option<Probe>), BackendError> {
         let (span, build) = fetch(recording, &SpanRequest { bounds, ..SpanRequest::default() }).await?;
         let _slot = control.acquire_slot().await;
-        run(span.blocks(), observe::observe(span, build, job, probe, control)).await
+        Ok(run(span.blocks(), observe::observe(span, build, job, probe, control)).await?)
     }
 
-    async fn unwind(
+    async fn pause(
         &self,
         recording: &Recording,
-        moments: Vec<Moment>,
-        symbols: Arc<GuestSymbols>,
+        icount: u64,
+        visit: Visitor,
         control: Control,
-    ) -> Result<(Vec<Backtrace>, u32)> {
+    ) -> Result<(), BackendError> {
         let origin = origin(recording).await?;
         let _slot = control.acquire_slot().await;
-        origin.inspect(move |origin| paused::unwind_at(origin, &moments, &symbols.table, &control)).await
+        Ok(origin
+            .inspect(move |origin| visit(&mut Paused::new(origin.session_exactly_at(icount, &control)?)))
+            .await?)
     }
 
     async fn kernel_symbols(
@@ -137,7 +152,7 @@ impl Backend for BuiltinBackend {
         recording: &Recording,
         instructions_max: u64,
         control: Control,
-    ) -> Result<Option<Kallsyms>> {
+    ) -> Result<Option<Kallsyms>, BackendError> {
         let end = recording.row.committed_icount;
         let icount = end.min(bounds_before(&recording.row, end).from_icount.saturating_add(instructions_max));
         if icount == 0 {
@@ -145,17 +160,23 @@ impl Backend for BuiltinBackend {
         }
         let origin = origin(recording).await?;
         let _slot = control.acquire_slot().await;
-        origin.inspect(move |origin| Ok(paused::kernel_symbols(origin.session_at(icount)?.machine()))).await
+        Ok(origin
+            .inspect(move |origin| Ok(paused::kernel_symbols(origin.session_at(icount)?.machine())))
+            .await?)
     }
 
-    async fn icount_at_time(&self, recording: &Recording, time: Duration) -> Result<Option<u64>> {
+    async fn icount_at_time(
+        &self,
+        recording: &Recording,
+        time: Duration,
+    ) -> Result<Option<u64>, BackendError> {
         let origin = origin(recording).await?;
         let end = recording.row.committed_icount;
         let time_ns = i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
-        origin.inspect(move |origin| debug::icount_at_time(origin, end, time_ns)).await
+        Ok(origin.inspect(move |origin| debug::icount_at_time(origin, end, time_ns)).await?)
     }
 
-    async fn console_icounts(&self, _: &Recording, replayed: &Replayed) -> Result<Vec<u64>> {
+    async fn console_icounts(&self, _: &Recording, replayed: &Replayed) -> Result<Vec<u64>, BackendError> {
         Ok(replayed.console_icounts.clone())
     }
 }

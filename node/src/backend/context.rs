@@ -2,18 +2,18 @@
 
 use super::substitute::Trials;
 use crate::blocks::BlockCache;
-use crate::cache::Cache;
 use crate::error::Unsupported;
-use crate::guest_symbols::SymbolCache;
 use crate::qemu::doctor::results::ensure_supported;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::discovery;
 use crate::qemu::install::offer::QemuOffer;
 use crate::qemu::install::uploaded::UploadedEmulators;
 use crate::qemu::install::wrapper::recorded_options;
-use crate::symbol_files::LocalSymbolFile;
 use anyhow::{Result, bail, ensure};
 use heddle_archive::Catalog;
+use heddle_inspect::cache::Cache;
+use heddle_inspect::guest_symbols::SymbolCache;
+use heddle_inspect::symbol_file::LocalSymbolFile;
 use heddle_link::channel::Channel;
 use heddle_proto::Manifest;
 use heddle_proto::qemu::{BROUGHT, MISSING_BUILD_REMEDY};
@@ -102,7 +102,7 @@ impl TaskContext {
             coordinator,
             coordinator_address,
             symbol_files: vec![],
-            cache: Cache::of_user(),
+            cache: crate::answer_cache::open(),
             symbols: SymbolCache::default(),
             trials: Trials::default(),
             emulators: Arc::new(emulators),

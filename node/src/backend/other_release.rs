@@ -5,15 +5,16 @@
 
 use super::Recording;
 use super::substitute::is_transient;
-use crate::bounds::from_power_on;
 use crate::control::{Control, Replayed};
-use crate::error::{BrokenSnapshot, Unsupported};
+use crate::error::Unsupported;
 use crate::qemu::compare::{Side, releases};
 use crate::qemu::process::ExitedEarly;
 use crate::qemu::replay;
 use crate::qemu::span::power_on::PowerOn;
 use crate::qemu::span::{QemuSpan, adaptation};
 use anyhow::{Result, anyhow, bail};
+use heddle_inspect::bounds::from_power_on;
+use heddle_inspect::error::BrokenSnapshot;
 use heddle_proto::qemu::MISSING_BUILD_REMEDY;
 use heddle_proto::report::Judgement;
 use heddle_proto::v1::SpanBounds;

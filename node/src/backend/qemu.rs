@@ -5,17 +5,11 @@
 
 use super::other_release::or_unadaptable;
 use super::{Backend, Comparison, Recording, Rerun, SpanRequest, TaskContext, rerun};
-use crate::bounds::bounds_before;
-use crate::bounds::or_from_power_on;
 use crate::console::{Console, Watermarks};
 use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
-use crate::error::BrokenSnapshot;
-use crate::error::{QueryError, Unsupported};
+use crate::error::{BackendError, Unsupported};
 use crate::gdb_server::{DebugOptions, GdbServer};
-use crate::guest_symbols::GuestSymbols;
-use crate::observe::{Moment, Observed};
-use crate::probe::Probe;
 use crate::qemu::compare::{self, Found, Limits, Side};
 use crate::qemu::doctor::SEVERAL_CPUS;
 use crate::qemu::doctor::first_use;
@@ -28,7 +22,11 @@ use crate::qemu::span::{Overlay, QemuSpan};
 use crate::qemu::target::has_quirk;
 use crate::qemu::target::target;
 use crate::qemu::{debug, index, observe, record, replay, stop, timeline};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use heddle_inspect::bounds::{bounds_before, or_from_power_on};
+use heddle_inspect::error::{BrokenSnapshot, QueryError};
+use heddle_inspect::probe::Probe;
+use heddle_inspect::replayer::{Observed, Visitor};
 use heddle_link::telemetry::part_of_trace;
 use heddle_observe::job::Job;
 use heddle_proto::clock::GuestClock;
@@ -38,7 +36,7 @@ use heddle_proto::verdict::TaskResult;
 use heddle_proto::{Hash, RecordingId, Verdict};
 use heddle_qemu::capabilities::Quirk;
 use heddle_store::log::LogReader;
-use heddle_symbols::{Backtrace, Kallsyms};
+use heddle_symbols::Kallsyms;
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -59,7 +57,7 @@ impl Backend for QemuBackend {
         rerun: &Rerun<'_>,
         console: Console,
         watermarks: Watermarks,
-    ) -> Result<Recorded> {
+    ) -> Result<Recorded, BackendError> {
         let TaskContext { store, blocks, coordinator_address, .. } = &template.context;
         let name = &template.manifest.build;
         let candidate = rerun.against.filter(|_| !rerun.is_control);
@@ -74,9 +72,9 @@ impl Backend for QemuBackend {
         };
         let build = build.ok_or_else(|| {
             let name = candidate.unwrap_or(name);
-            Unsupported(format!(
+            anyhow!(Unsupported(format!(
                 "{name} is not installed on this node; an uploaded, imported or archived emulator can only replay"
-            ))
+            )))
         })?;
         let (request, _disks) =
             rerun::qemu(blocks, &template.manifest, spec(template)?, &build, rerun).await?;
@@ -84,12 +82,13 @@ impl Backend for QemuBackend {
             Err(error)
                 if !build.has_name(name) && (error.is::<UnknownMachine>() || error.is::<MachineError>()) =>
             {
-                bail!(Unsupported(match rerun.against {
+                let reason = match rerun.against {
                     Some(against) => format!("{against} cannot create the recorded machine: {error:#}"),
                     None => format!("the guest needs {name}, which is not installed: {error:#}"),
-                }))
+                };
+                Err(anyhow!(Unsupported(reason)).into())
             }
-            recorded => recorded,
+            recorded => Ok(recorded?),
         }
     }
 
@@ -98,7 +97,7 @@ impl Backend for QemuBackend {
         recording: &Recording,
         request: SpanRequest,
         control: Control,
-    ) -> Result<Replayed> {
+    ) -> Result<Replayed, BackendError> {
         let request = &request;
         let control = &control;
         let is_adapted = is_other_release(&recording.manifest.build, request.build_name(recording));
@@ -142,9 +141,9 @@ impl Backend for QemuBackend {
             replayed
         };
         if is_adapted {
-            return in_slot(control.clone(), or_unadaptable(&request.bounds, run)).await;
+            return Ok(in_slot(control.clone(), or_unadaptable(&request.bounds, run)).await?);
         }
-        in_slot(control.clone(), or_from_power_on(&recording.manifest, &request.bounds, run)).await
+        Ok(in_slot(control.clone(), or_from_power_on(&recording.manifest, &request.bounds, run)).await?)
     }
 
     async fn index(
@@ -153,8 +152,8 @@ impl Backend for QemuBackend {
         request: SpanRequest,
         count: u32,
         control: Control,
-    ) -> Result<Vec<u64>> {
-        in_slot(control.clone(), async {
+    ) -> Result<Vec<u64>, BackendError> {
+        Ok(in_slot(control.clone(), async {
             // Snapshots stay with the recording, so they must be those that its own emulator would make.
             let own = recording.context.qemu_build(request.build_name(recording)).await;
             own.context("only the QEMU that made a recording can add snapshots to it")?;
@@ -167,7 +166,7 @@ impl Backend for QemuBackend {
             let span = fetch(recording, &build, request.bounds.clone()).await?;
             index::index(&recording.context.store, span, build, count, control).await
         })
-        .await
+        .await?)
     }
 
     async fn compare(
@@ -176,7 +175,7 @@ impl Backend for QemuBackend {
         request: SpanRequest,
         every_instruction: bool,
         control: Control,
-    ) -> Result<Comparison> {
+    ) -> Result<Comparison, BackendError> {
         let request = &request;
         let control = &control;
         let run = |bounds| async move {
@@ -220,15 +219,21 @@ impl Backend for QemuBackend {
             let Found { finding, explanation, replayed } = spawn_blocking(search).await??;
             Ok(Comparison { finding, replayed_instructions: replayed, explanation: Some(explanation) })
         };
-        in_slot(control.clone(), or_from_power_on(&recording.manifest, &request.bounds, run)).await
+        Ok(in_slot(control.clone(), or_from_power_on(&recording.manifest, &request.bounds, run)).await?)
     }
 
-    async fn debug(&self, recording: &Recording, icount: u64, options: DebugOptions) -> Result<GdbServer> {
+    async fn debug(
+        &self,
+        recording: &Recording,
+        icount: u64,
+        options: DebugOptions,
+    ) -> Result<GdbServer, BackendError> {
         if options.listen.is_some() {
-            bail!(QueryError::Invalid("--listen works only with recordings of the built-in machine".into()));
+            let reason = "--listen works only with recordings of the built-in machine";
+            return Err(anyhow!(QueryError::Invalid(reason.into())).into());
         }
         let build = recording.faithful_qemu(&Control::default()).await?;
-        debug::serve(&recording.context.blocks, &recording.row, build, icount, options).await
+        Ok(debug::serve(&recording.context.blocks, &recording.row, build, icount, options).await?)
     }
 
     async fn observe(
@@ -238,29 +243,22 @@ impl Backend for QemuBackend {
         job: Arc<Job>,
         probe: Option<Probe>,
         control: Control,
-    ) -> Result<(Observed, Option<Probe>)> {
-        in_slot(control.clone(), async {
+    ) -> Result<(Observed, Option<Probe>), BackendError> {
+        Ok(in_slot(control.clone(), async {
             let (span, build) = fetch_to_inspect(recording, bounds, &control).await?;
             spawn_blocking(move || observe::observe(span, &build, &job, probe, &control)).await?
         })
-        .await
+        .await?)
     }
 
-    async fn unwind(
+    async fn pause(
         &self,
         recording: &Recording,
-        moments: Vec<Moment>,
-        symbols: Arc<GuestSymbols>,
+        icount: u64,
+        visit: Visitor,
         control: Control,
-    ) -> Result<(Vec<Backtrace>, u32)> {
-        // QEMU can stop before a trap only by stepping up to it.
-        let first = moments.first().context("there is no moment to unwind at")?;
-        let icount = first.icount().saturating_sub(matches!(first, Moment::BeforeTrap(_)).into());
-        let unwind = move |paused: &mut Paused| {
-            let at = |moment: &Moment| paused.move_to(*moment).map(|()| paused.backtrace(&symbols.table));
-            Ok((moments.iter().map(at).collect::<Result<_>>()?, 0))
-        };
-        with_paused_qemu(recording, icount.max(recording.first_icount()), control, unwind).await
+    ) -> Result<(), BackendError> {
+        Ok(with_paused_qemu(recording, icount, control, move |paused| visit(paused)).await?)
     }
 
     async fn kernel_symbols(
@@ -268,17 +266,17 @@ impl Backend for QemuBackend {
         recording: &Recording,
         instructions_max: u64,
         control: Control,
-    ) -> Result<Option<Kallsyms>> {
+    ) -> Result<Option<Kallsyms>, BackendError> {
         let spec = spec(recording)?.clone();
         let Some(layout) = paused::linux_layout(target(&recording.manifest)) else {
             return Ok(None);
         };
         let mut blocks = recording.context.blocks.reading(recording.manifest.id);
         if let Some(last) = recording.row.snapshots.iter().max_by_key(|snapshot| snapshot.icount) {
-            let root = Hash::from_slice(&last.root)?;
+            let root = Hash::from_slice(&last.root).map_err(anyhow::Error::from)?;
             let search =
                 move || paused::kernel_symbols(&read_root(root, &mut blocks)?, &mut blocks, &spec, layout);
-            return spawn_blocking(search).await?;
+            return Ok(spawn_blocking(search).await.map_err(anyhow::Error::from)??);
         }
         if instructions_max == 0 {
             return Ok(None);
@@ -288,21 +286,30 @@ impl Backend for QemuBackend {
             let mut source = Overlay { blocks: captured.blocks.into_iter().collect(), below: blocks.clone() };
             paused::kernel_symbols(&captured.root, &mut source, &spec, layout)
         };
-        with_paused_qemu(recording, instructions_max, control, search).await
+        Ok(with_paused_qemu(recording, instructions_max, control, search).await?)
     }
 
-    async fn icount_at_time(&self, recording: &Recording, time: Duration) -> Result<Option<u64>> {
+    async fn icount_at_time(
+        &self,
+        recording: &Recording,
+        time: Duration,
+    ) -> Result<Option<u64>, BackendError> {
         let clock = GuestClock::new(&recording.manifest, &recording.row.snapshots);
-        timeline::icount_at_time(open_log(recording).await?, clock, time).await
+        Ok(timeline::icount_at_time(open_log(recording).await?, clock, time).await?)
     }
 
-    async fn console_icounts(&self, recording: &Recording, replayed: &Replayed) -> Result<Vec<u64>> {
-        timeline::console_icounts(open_log(recording).await?, spec(recording)?, replayed.console.len()).await
+    async fn console_icounts(
+        &self,
+        recording: &Recording,
+        replayed: &Replayed,
+    ) -> Result<Vec<u64>, BackendError> {
+        Ok(timeline::console_icounts(open_log(recording).await?, spec(recording)?, replayed.console.len())
+            .await?)
     }
 }
 
 /// Replays up to `icount` from the nearest snapshot, and calls `inspect` there on a blocking thread.
-pub(crate) async fn with_paused_qemu<T: Send + 'static>(
+async fn with_paused_qemu<T: Send + 'static>(
     recording: &Recording,
     icount: u64,
     control: Control,
@@ -316,16 +323,7 @@ pub(crate) async fn with_paused_qemu<T: Send + 'static>(
         ensure!(!cancel.load(Ordering::Relaxed), "the task was cancelled");
         let (span, build) = fetch_to_inspect(recording, bounds, control).await?;
         let inspect = inspect.clone();
-        let control = control.clone();
-        let run = move || {
-            let mut paused = Paused::at(&span, &build, icount, cancel)?;
-            let inspected = inspect(&mut paused);
-            if paused.stepper.has_failed {
-                control.mark_incomplete();
-            }
-            inspected
-        };
-        spawn_blocking(run).await?
+        spawn_blocking(move || inspect(&mut Paused::at(&span, &build, icount, cancel)?)).await?
     };
     in_slot(
         control.clone(),
@@ -335,7 +333,7 @@ pub(crate) async fn with_paused_qemu<T: Send + 'static>(
 }
 
 /// Replays a span with the plugin that the recording `stored` holds. Returns the verdict and the plugin's output.
-pub(crate) async fn run_user_plugin(
+pub(super) async fn run_user_plugin(
     recording: &Recording,
     bounds: SpanBounds,
     stored: RecordingId,

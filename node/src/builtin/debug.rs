@@ -1,13 +1,13 @@
 //! Debugs a recording of the built-in machine through a session that can move to any icount.
 
 use crate::blocks::BlockCache;
-use crate::bounds::usable_snapshots;
 use crate::builtin::gdb::{self, Listener};
 use crate::builtin::replay::Span;
 use crate::control::Control;
-use crate::error::QueryError;
 use crate::gdb_server::{DebugOptions, GdbServer, GdbSocket, GdbTarget};
 use anyhow::{Context, Result, anyhow, ensure};
+use heddle_inspect::bounds::usable_snapshots;
+use heddle_inspect::error::QueryError;
 use heddle_link::boxed;
 use heddle_proto::{Hash, Position, RecordingId, v1};
 use heddle_replay_engine::debugger::{Origin, Session};

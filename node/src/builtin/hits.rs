@@ -1,7 +1,7 @@
 //! Collects the hits of the built-in machine's observers, and lets a probe inspect the machine at each.
 
 use super::shifts::Shifts;
-use crate::probe::Probe;
+use heddle_inspect::probe::Probe;
 use heddle_observe::call_tree::Switch;
 use heddle_observe::code_pages::PAGE;
 use heddle_observe::hits::{HitLog, Kind, RawHit};

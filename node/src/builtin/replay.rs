@@ -1,10 +1,10 @@
 //! Fetches and replays a span of a recording of the built-in machine.
 
 use crate::blocks::BlockCache;
-use crate::bounds::with_start_snapshot;
 use crate::builtin::execution::{Attempt, build_machine, replay_confirmed};
 use crate::control::{Control, Replayed};
 use anyhow::{Context, Result, anyhow, ensure};
+use heddle_inspect::bounds::with_start_snapshot;
 use heddle_link::boxed;
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::RecordingState;

@@ -2,9 +2,9 @@
 
 use crate::backend::Recording;
 use crate::control::Control;
-use crate::guest_symbols::SymbolCache;
-use crate::query::{profile, symbols};
 use anyhow::Result;
+use heddle_inspect::guest_symbols::SymbolCache;
+use heddle_inspect::{profile, symbols};
 use heddle_proto::RecordingId;
 use heddle_proto::query::Coverage;
 use heddle_proto::units::grouped;
@@ -20,17 +20,16 @@ pub(super) async fn describe(
 ) -> Result<Option<String>> {
     // The task already holds a slot.
     let control = Control { cancel: control.cancel.clone(), ..Control::default() };
-    // A query may be loading the same symbols, and may be waiting for this task's slot.
-    let mut context = original.context.clone();
-    context.symbols = SymbolCache::default();
-    let original = &Recording { context, row: original.row.clone(), manifest: original.manifest.clone() };
     let rerun = Recording::open(&original.context, rerun).await?;
     let mut profiles = vec![];
     for recording in [&rerun, original] {
-        if symbols::load(recording, &control).await?.table.is_empty() {
+        let mut execution = recording.inspect(control.clone());
+        // A query may be loading the same symbols, and may be waiting for this task's slot.
+        execution.symbols = SymbolCache::default();
+        if symbols::load(&execution).await?.table.is_empty() {
             return Ok(None);
         }
-        profiles.push(profile::whole(recording, Coverage::None, control.clone()).await?);
+        profiles.push(profile::whole(&execution, Coverage::None).await?);
     }
     let grown = profiles[0].changes(&profiles[1]).into_iter().filter(|change| change.change > 0);
     let grown =

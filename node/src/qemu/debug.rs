@@ -6,7 +6,6 @@ mod session;
 mod threads;
 
 use crate::blocks::BlockCache;
-use crate::bounds::{bounds_before, bounds_from};
 use crate::error::Inconclusive;
 use crate::gdb_server::{DebugOptions, GdbServer, GdbSocket, GdbTarget};
 use crate::qemu::gdb_link::GdbLink;
@@ -17,6 +16,7 @@ use crate::qemu::stepper::{Reached, Stalled, Stepper};
 use crate::qemu::stop;
 use crate::qemu::target::{BIG_ENDIAN, has_quirk};
 use anyhow::{Context, Result, bail, ensure};
+use heddle_inspect::bounds::{bounds_before, bounds_from};
 use heddle_proto::{Manifest, v1};
 use heddle_qemu::capabilities::Quirk;
 use session::{Farewell, Session};

@@ -1,10 +1,7 @@
 //! Replays a span of a QEMU recording with a plugin: Heddle's own (`node/plugin`), or a user's.
 
 use crate::control::Control;
-use crate::error::Inconclusive;
-use crate::error::{QueryError, Unsupported};
-use crate::observe::Observed;
-use crate::probe::Probe;
+use crate::error::{Inconclusive, Unsupported};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::plugin::{Plugin, api_version, explain_no_plugins, explain_refusal};
 use crate::qemu::probe::link::{Closing, Link};
@@ -15,6 +12,9 @@ use crate::qemu::span::QemuSpan;
 use crate::qemu::span::launch::RunningReplay;
 use crate::qemu::target::{BIG_ENDIAN, can_translate, instruction_set, is_cortex_m};
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use heddle_inspect::error::QueryError;
+use heddle_inspect::probe::Probe;
+use heddle_inspect::replayer::Observed;
 use heddle_observe::counts::SpanCounts;
 use heddle_observe::instructions::InstructionSet;
 use heddle_observe::job::{Goal, Job, SpanFacts};

@@ -3,8 +3,6 @@
 mod machine;
 
 use crate::blocks::BlockCache;
-use crate::error::QueryError;
-use crate::observe::{self, Moment};
 use crate::qemu::debug;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::registers::{parse_pc, parse_registers};
@@ -13,8 +11,9 @@ use crate::qemu::snapshot::difference::fields;
 use crate::qemu::span::{Overlay, QemuSpan};
 use crate::qemu::stepper::{Reached, Stepper};
 use crate::qemu::stopped::Target;
-use anyhow::{Result, anyhow, bail, ensure};
-use heddle_observe::hits::Kind;
+use anyhow::{Result, anyhow, bail};
+use heddle_inspect::error::QueryError;
+use heddle_inspect::{PausedMachine, stack};
 use heddle_proto::QemuSpec;
 use heddle_qemu::capabilities::{Capabilities, Quirk};
 use heddle_replay_engine::page_tree::{BlockSource, PageTree};
@@ -32,7 +31,7 @@ const PIECE: u64 = 1024;
 pub(crate) struct Paused {
     pub(crate) stepper: Stepper,
     /// The registers, as QEMU's monitor prints them.
-    pub(crate) registers: String,
+    registers: String,
     target: String,
     /// The facts about the CPU, if Heddle can read all of its registers.
     readable: Option<Target>,
@@ -78,44 +77,8 @@ impl Paused {
         })
     }
 
-    /// Moves forwards to a moment.
-    pub(crate) fn move_to(&mut self, moment: Moment) -> Result<()> {
-        // Only a step stops before the traps at its icount.
-        let steps = matches!(moment, Moment::BeforeTrap(_));
-        let icount = moment.icount().saturating_sub(steps.into()).min(self.end);
-        let reached = self.stepper.advance_past_traps(icount)?;
-        ensure!(
-            reached == Reached::Target || icount == self.end,
-            "the replay does not reach icount {icount}"
-        );
-        let cpu = match moment {
-            Moment::At { cpu, .. } => cpu,
-            Moment::BeforeTrap(trap) => Some(trap.cpu.into()),
-        };
-        // The instruction of another CPU makes no difference.
-        let running = self.stepper.turns.at(icount);
-        if steps && self.stepper.icount < moment.icount() && cpu == Some(running) {
-            self.stepper.connect_gdb_server()?;
-            self.stepper.step(running)?;
-        }
-        self.select(cpu)?;
-        if let Moment::BeforeTrap(trap) = moment {
-            let pc = parse_pc(&self.registers);
-            let is_before = if trap.kind == Kind::Exception { pc == trap.pc } else { pc != trap.related };
-            ensure!(is_before, "QEMU cannot pause before the trap at icount {}", trap.icount);
-        }
-        Ok(())
-    }
-
-    /// Chooses the CPU whose registers and virtual memory to read. The default is the one that runs.
-    pub(crate) fn select(&mut self, cpu: Option<u32>) -> Result<()> {
-        self.stepper.selected = cpu;
-        self.registers = self.stepper.registers()?;
-        Ok(())
-    }
-
     /// Returns the name and value of each register that is one hexadecimal number of at most 64 bits.
-    pub(crate) fn register_values(&self) -> Vec<(String, u64)> {
+    fn register_values(&self) -> Vec<(String, u64)> {
         let number = |(name, value): (String, String)| {
             let value = u64::from_str_radix(value.split(' ').next()?, 16).ok()?;
             Some((name.rsplit('/').next()?.to_lowercase(), value)).filter(|(name, _)| !name.is_empty())
@@ -124,7 +87,7 @@ impl Paused {
     }
 
     /// Returns the value of the stack pointer, if the CPU's conventions are known.
-    pub(crate) fn stack_pointer(&self) -> Option<u64> {
+    fn stack_pointer(&self) -> Option<u64> {
         let values: HashMap<String, u64> = self.register_values().into_iter().collect();
         let numbered = match self.target.as_str() {
             "arm" | "aarch64" => Some("r13"),
@@ -135,16 +98,16 @@ impl Paused {
     }
 
     /// Returns the size of the CPU's words in bytes.
-    pub(crate) fn word_bytes(&self) -> u8 {
+    fn word_bytes(&self) -> u8 {
         if self.target.contains("64") || ["s390x", "alpha"].contains(&self.target.as_str()) { 8 } else { 4 }
     }
 
-    pub(crate) fn is_big_endian(&self) -> bool {
+    fn is_big_endian(&self) -> bool {
         debug::is_big_endian(&self.target, &self.registers)
     }
 
     /// Reads guest memory. Reading the registers of a device may change that device.
-    pub(crate) fn read(&mut self, address: u64, bytes: u64, is_virtual: bool) -> Result<Vec<u8>> {
+    fn read_directly(&mut self, address: u64, bytes: u64, is_virtual: bool) -> Result<Vec<u8>> {
         let unmapped = || QueryError::Invalid(format!("no memory or device answers at {address:#x}:{bytes}"));
         if !is_virtual {
             // `pmemsave` returns zeros for a failed read, and misses the devices that only the CPU sees.
@@ -162,13 +125,13 @@ impl Paused {
     }
 
     /// Reads virtual memory, including that which Linux hides from its programs or from itself.
-    pub(crate) fn read_virtual(&mut self, address: u64, bytes: u64, symbols: &Symbols) -> Result<Vec<u8>> {
-        let direct = self.read(address, bytes, true);
+    fn read_virtual(&mut self, address: u64, bytes: u64, symbols: &Symbols) -> Result<Vec<u8>> {
+        let direct = self.read_directly(address, bytes, true);
         if direct.is_ok() || !symbols.has_running_linux() {
             return direct;
         }
         let mut contents = vec![0; bytes as usize];
-        let guest = self.selected_guest(symbols.isolated_address()).ok();
+        let guest = self.guest(symbols.isolated_address()).ok();
         guest.and_then(|mut guest| guest.read(address, &mut contents)).map_or(direct, |()| Ok(contents))
     }
 
@@ -183,13 +146,13 @@ impl Paused {
     }
 
     /// Unwinds the stack. For an architecture without an unwinder, returns only the innermost function.
-    pub(crate) fn backtrace(&mut self, symbols: &Symbols) -> Backtrace {
+    fn backtrace(&mut self, symbols: &Symbols) -> Backtrace {
         let Some(cpu) = self.cpu() else {
             let frames = symbols.frames(parse_pc(&self.registers));
             return Backtrace { frames, is_complete: true, ..Backtrace::default() };
         };
         let mut pieces: HashMap<u64, Option<Vec<u8>>> = HashMap::new();
-        observe::backtrace(symbols, cpu, |address, out| {
+        stack::backtrace(symbols, cpu, |address, out| {
             out.iter_mut().zip(0..).try_for_each(|(byte, offset)| {
                 let at = address.wrapping_add(offset);
                 let piece = pieces

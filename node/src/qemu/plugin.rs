@@ -4,9 +4,9 @@ use super::install::builds::QemuBuild;
 use super::plugin_library::{API_VARIABLE, OBSERVER, word_after};
 use super::probe::link::Link;
 use super::process::Launch;
-use super::process::device_log::SYMBOLS_REMEDY;
 use anyhow::{Context, Result};
 use bytes::Bytes;
+use heddle_inspect::SYMBOLS_REMEDY;
 use std::path::Path;
 use std::sync::Arc;
 

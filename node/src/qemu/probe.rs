@@ -3,8 +3,8 @@
 pub(super) mod link;
 
 use super::stopped::{Stopped, Target};
-use crate::probe::Probe;
 use anyhow::{Context, Result};
+use heddle_inspect::probe::Probe;
 use heddle_observe::probe_messages::{Command, Reason, Reply, Stop};
 use heddle_proto::Manifest;
 use heddle_symbols::ReturnPoint;

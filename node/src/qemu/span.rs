@@ -6,8 +6,6 @@ pub mod launch;
 pub(crate) mod power_on;
 
 use crate::blocks::BlockCache;
-use crate::bounds::with_start_snapshot;
-use crate::error::BrokenSnapshot;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::discovery;
 use crate::qemu::install::uploaded::imported;
@@ -20,6 +18,8 @@ use crate::qemu::turns::Turns;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use ending::{Ending, Writes};
+use heddle_inspect::bounds::with_start_snapshot;
+use heddle_inspect::error::BrokenSnapshot;
 use heddle_link::boxed;
 use heddle_proto::qemu::{QemuSpec, RoleSource, is_other_release};
 use heddle_proto::verdict::Overrides;

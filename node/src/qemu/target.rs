@@ -1,14 +1,30 @@
 //! Derives facts about a guest's CPU from QEMU's target and machine type.
 
+use heddle_inspect::Board;
 use heddle_observe::instructions::InstructionSet;
 use heddle_proto::Manifest;
 use heddle_proto::qemu::QemuSpec;
-use heddle_qemu::capabilities::{Capabilities, Quirk, arch_of_build};
+use heddle_qemu::capabilities::{Capabilities, Quirk, UNKNOWN_ARCH, arch_of_build};
 use heddle_symbols::Architecture;
 
 /// The targets that are big-endian by default.
 pub(super) const BIG_ENDIAN: [&str; 11] =
     ["hppa", "m68k", "microblaze", "mips", "mips64", "or1k", "ppc", "ppc64", "s390x", "sparc", "sparc64"];
+
+/// Returns the facts about a recording's guest that inspection needs.
+pub(crate) fn board(manifest: &Manifest) -> Board {
+    Board {
+        is_qemu: manifest.qemu().is_some(),
+        target: Some(target(manifest)).filter(|target| *target != UNKNOWN_ARCH).map(String::from),
+        architecture: architecture(manifest),
+        instruction_set: instruction_set(manifest),
+        is_cortex_m: manifest.qemu().is_some_and(is_cortex_m),
+        has_trustzone: has_quirk(manifest, Quirk::TrustZone),
+        can_translate: can_translate(manifest),
+        hides_device_values: has_quirk(manifest, Quirk::HidesDeviceValues),
+        hides_registers: has_quirk(manifest, Quirk::HidesRegisters),
+    }
+}
 
 /// Returns the architecture of a recording's guest, as QEMU names it.
 pub(crate) fn target(manifest: &Manifest) -> &str {
@@ -49,8 +65,4 @@ pub(crate) fn can_translate(manifest: &Manifest) -> bool {
 /// Returns whether the guest runs on one of QEMU's Cortex-M boards.
 pub(crate) fn is_cortex_m(spec: &QemuSpec) -> bool {
     Capabilities::new(&spec.version, "arm").on_board(&spec.machine_type).has(Quirk::CortexM)
-}
-
-pub(crate) fn has_trustzone(manifest: &Manifest) -> bool {
-    has_quirk(manifest, Quirk::TrustZone)
 }

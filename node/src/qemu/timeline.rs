@@ -1,7 +1,7 @@
 //! Maps guest time and console output to icounts, using only the event log of a QEMU recording.
 
-use crate::error::QueryError;
 use anyhow::{Result, bail};
+use heddle_inspect::error::QueryError;
 use heddle_proto::clock::GuestClock;
 use heddle_proto::{Body, ClockKind, Event, QemuEvent, QemuSpec};
 use heddle_qemu::command::has_several_ports;
@@ -89,14 +89,4 @@ pub(crate) fn printed_bytes(event: &Event) -> usize {
         (_, Some(HostCall::Print(bytes))) => bytes as usize,
         _ => 0,
     }
-}
-
-/// Returns the number of events up to and including those at `icount`.
-pub(crate) async fn events_until(mut log: LogReader, icount: u64) -> Result<u64> {
-    while let Some((first, events)) = log.next().await? {
-        if let Some(later) = events.iter().position(|event| event.icount > icount) {
-            return Ok(first + later as u64);
-        }
-    }
-    Ok(log.end)
 }

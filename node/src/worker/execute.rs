@@ -2,11 +2,10 @@
 
 use super::memory::MemoryDemand;
 use super::task_build::TaskBuild;
-use super::{Worker, lease_key};
+use super::{Worker, console_index, lease_key};
 use crate::backend::{Comparison, Recording, SpanRequest};
 use crate::control::Control;
 use crate::error::Inconclusive;
-use crate::query::console;
 use crate::{archive, guest};
 use anyhow::{Context, Result, ensure};
 use heddle_proto::report::{Explanation, Reproducer};
@@ -67,7 +66,7 @@ impl Worker {
                     );
                 }
                 if has_recorded_inputs && replayed.handoff_snapshot.is_none() {
-                    console::index(&self.console_index, &recording, &replayed, is_last).await;
+                    console_index::add(&self.console_index, &recording, &replayed, is_last).await;
                 }
                 if let (TaskResult::Replay(verdict), Some(state)) =
                     (&replayed.result, replayed.handoff_snapshot)

@@ -4,12 +4,11 @@
 //! task therefore takes no slot, and never joins the queue for memory, where it would hold up the tasks behind it. If the
 //! node has no room for it before the recording ends, it becomes an ordinary replay.
 
-use super::Worker;
 use super::memory::MemoryDemand;
+use super::{Worker, console_index};
 use crate::backend::Recording;
 use crate::control::Control;
 use crate::error::Inconclusive;
-use crate::query::console;
 use crate::verify;
 use anyhow::{Result, ensure};
 use heddle_proto::RecordingId;
@@ -35,7 +34,7 @@ impl Worker {
             if recording.row.state != RecordingState::Recording {
                 let _memory = self.memory.reserve(demand).await?;
                 let replayed = recording.replay(None, control).await?;
-                console::index(&self.console_index, &recording, &replayed, true).await;
+                console_index::add(&self.console_index, &recording, &replayed, true).await;
                 return Ok(replayed.result);
             }
             if let Ok(_follower) = self.followers.try_acquire()
@@ -57,7 +56,7 @@ impl Worker {
                     let ended = Recording::open(&self.context, id).await?;
                     let is_open = ended.row.state == RecordingState::Recording;
                     ensure!(!is_open, Inconclusive("the replay ended before the recording did".into()));
-                    console::index(&self.console_index, &ended, &replayed, true).await;
+                    console_index::add(&self.console_index, &ended, &replayed, true).await;
                 }
                 return Ok(replayed.result);
             }

@@ -4,9 +4,9 @@
 //! might be idle.
 
 use super::task_build::TaskBuild;
-use super::{RETRY_DELAY, Worker, lease_key, needs_another_build};
+use super::{RETRY_DELAY, Worker, lease_key};
 use crate::control::Control;
-use crate::error::Inconclusive;
+use crate::error::BackendError;
 use crate::metrics::METRICS;
 use anyhow::anyhow;
 use heddle_link::backoff::Backoff;
@@ -191,10 +191,13 @@ impl Worker {
                 report.verdict = Explanation::encode_result(&result, explanation.as_ref()).into();
             }
             Err(error) => {
-                report.incompatible = error.chain().any(needs_another_build);
                 report.error = format!("{error:#}");
-                if error.is::<Inconclusive>() || error.chain().any(|cause| cause.is::<Inconclusive>()) {
-                    report.error = Judgement::new(Conclusion::Inconclusive, report.error).to_string();
+                match BackendError::from(error) {
+                    BackendError::Unsupported(_) => report.incompatible = true,
+                    BackendError::Inconclusive(_) => {
+                        report.error = Judgement::new(Conclusion::Inconclusive, report.error).to_string();
+                    }
+                    _ => {}
                 }
             }
         }

@@ -1,15 +1,16 @@
 //! Serves the coordinator's queries on single spans. They share the node's slots and memory with its leased tasks.
 
-use super::{Worker, needs_another_build};
+use super::Worker;
 use crate::control::Control;
-use crate::error::{Inconclusive, QueryError};
-use crate::query::span::{self, Answers};
-use crate::query::span_question::SpanQuestion;
+use crate::error::BackendError;
 use anyhow::{Context, Result, bail};
-use heddle_proto::query::{Answer, HAS_CACHE_HEADER, ONLY_KNOWN_HEADER, Query, SymbolFile};
+use heddle_inspect::SpanQuestion;
+use heddle_inspect::error::QueryError;
+use heddle_inspect::span::{self, Answers};
+use heddle_proto::query::{HAS_CACHE_HEADER, ONLY_KNOWN_HEADER, SymbolFile};
+use heddle_proto::question::{Answer, Query};
 use heddle_proto::v1::span_queries_server::SpanQueries;
 use heddle_proto::{RecordingId, v1};
-use heddle_store::StoreError;
 use std::sync::atomic::Ordering;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -55,6 +56,7 @@ impl Worker {
             let sent = replayed.and_then(|(id, answers)| {
                 for answer in answers.chain([Ok(Answer::Finished)]) {
                     answer?
+                        .into_wire()
                         .to_replies(id)
                         .into_iter()
                         .try_for_each(|reply| replies.blocking_send(Ok(reply)))?;
@@ -62,7 +64,7 @@ impl Worker {
                 Ok(())
             });
             if let Err(error) = sent {
-                let _gone = replies.blocking_send(Err(to_status(&error)));
+                let _gone = replies.blocking_send(Err(to_status(error.into())));
             }
         });
     }
@@ -73,10 +75,7 @@ impl Worker {
         may_replay: bool,
         control: Control,
     ) -> Result<(RecordingId, Answers)> {
-        let query: Query =
-            serde_json::from_slice(&request.query).context("cannot parse the query; upgrade this node")?;
-        let options =
-            serde_json::from_slice(&request.query).context("cannot parse the options of the query")?;
+        let query = Query::decode(&request.query).context("cannot parse the query; upgrade this node")?;
         let target = request.target.unwrap_or_default();
         let bounds = request.span.unwrap_or_default();
         let id = RecordingId::from_slice(&target.recording)?;
@@ -87,10 +86,11 @@ impl Worker {
             let files = [query.symbol_files, SymbolFile::from_labels(labels)].concat();
             labels.insert(SymbolFile::LABEL.into(), SymbolFile::to_label(&files));
         }
-        let asked = SpanQuestion::new(&recording, &query.question, &options, target, bounds);
-        let answers = match asked.known_answers(&control).await? {
+        let execution = recording.inspect(control);
+        let asked = SpanQuestion::new(&execution, &query.question, target, bounds);
+        let answers = match asked.known_answers().await? {
             Some(answers) => answers,
-            None if may_replay => span::answer(&asked, control).await?,
+            None if may_replay => span::answer(&asked).await?,
             None => bail!(QueryError::NotFound("the answer needs a replay".into())),
         };
         let note = recording.substitute_note().await.map(|note| Ok(Answer::Note(note)));
@@ -99,19 +99,17 @@ impl Worker {
 }
 
 /// Chooses the status code from which the coordinator decides whether another attempt may succeed.
-fn to_status(error: &anyhow::Error) -> Status {
-    let code = error.chain().find_map(|cause| match (cause.downcast_ref(), cause.downcast_ref()) {
-        (Some(QueryError::Invalid(_)), _) => Some(Code::InvalidArgument),
-        (Some(QueryError::Diverged(_)), _) => Some(Code::Aborted),
-        (Some(QueryError::NotFound(_)), _) | (_, Some(StoreError::NotFound(_))) => Some(Code::NotFound),
-        (Some(QueryError::Corrupt(_)), _) | (_, Some(StoreError::Corrupt(_))) => Some(Code::DataLoss),
-        (_, Some(StoreError::Unavailable(_))) => Some(Code::Unavailable),
-        _ if cause.is::<Inconclusive>() => Some(Code::DeadlineExceeded),
-        _ => needs_another_build(cause).then_some(Code::Unimplemented),
-    });
+fn to_status(error: BackendError) -> Status {
+    let (code, error) = match error {
+        BackendError::Invalid(error) => (Code::InvalidArgument, error),
+        BackendError::NotFound(error) => (Code::NotFound, error),
+        BackendError::Corrupt(error) => (Code::DataLoss, error),
+        BackendError::Diverged(error) => (Code::Aborted, error),
+        BackendError::Unavailable(error) => (Code::Unavailable, error),
+        BackendError::Inconclusive(error) => (Code::DeadlineExceeded, error),
+        BackendError::Unsupported(error) => (Code::Unimplemented, error),
+        BackendError::Failed(error) => (Code::FailedPrecondition, error),
+    };
     // The message travels in an HTTP header, whose size is limited.
-    Status::new(
-        code.unwrap_or(Code::FailedPrecondition),
-        format!("{error:#}").chars().take(2000).collect::<String>(),
-    )
+    Status::new(code, format!("{error:#}").chars().take(2000).collect::<String>())
 }

@@ -76,36 +76,10 @@ impl Hart {
     }
 }
 
-impl Trap {
-    /// Returns the name of the trap's cause.
-    pub fn name(&self) -> &'static str {
-        match self.cause {
-            0 => "instruction address misaligned",
-            1 => "instruction access fault",
-            2 => "illegal instruction",
-            3 => "breakpoint",
-            4 => "load address misaligned",
-            5 => "load access fault",
-            6 => "store address misaligned",
-            7 => "store access fault",
-            8..=11 => "environment call",
-            12 => "instruction page fault",
-            13 => "load page fault",
-            15 => "store page fault",
-            _ => match self.cause & !(1 << 63) {
-                1 | 3 => "software interrupt",
-                5 | 7 => "timer interrupt",
-                9 | 11 => "external interrupt",
-                _ => "interrupt",
-            },
-        }
-    }
-}
-
 impl fmt::Display for TrapLoop {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let TrapLoop { pc, trap: Trap { cause, tval }, vector } = self;
-        let name = self.trap.name();
+        let name = heddle_proto::riscv::trap_name(*cause);
         write!(f, "{name} at pc {pc:#x} (mcause {cause:#x}, mtval {tval:#x}), ")?;
         write!(f, "and the trap handler at {vector:#x} also traps, so the hart traps for ever")
     }

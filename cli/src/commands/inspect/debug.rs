@@ -13,13 +13,12 @@ use crate::output::divergence::location;
 use crate::output::source::Source;
 use crate::work::local_replay;
 use anyhow::{Context, Result};
+use heddle_inspect::location::resolve_within;
+use heddle_inspect::programs::{Viewpoint, loaded_files};
+use heddle_inspect::{gdb_symbols, symbols};
 use heddle_link::temporary::Temporary;
 use heddle_node::control::Control;
 use heddle_node::gdb_server::{DebugOptions, GdbTarget};
-use heddle_node::query::gdb_symbols;
-use heddle_node::query::location::resolve_within;
-use heddle_node::query::programs::{Viewpoint, loaded_files};
-use heddle_node::query::symbols;
 use heddle_node::transfer::sources;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -53,7 +52,8 @@ pub async fn run(cluster: &Cluster, command: Debug, access: Access<'_>, format: 
     }
     let recording =
         local_replay::open_with_symbols(cluster, &recording, &command.qemu, &command.symbols).await?;
-    let icount = resolve_within(&recording, &(&command.at).into()).await?;
+    let execution = recording.inspect(Control::default());
+    let icount = resolve_within(&execution, &(&command.at).into()).await?;
     if command.editor {
         return editor::configure(&recording.manifest, icount, &command, access, format).map(|()| OK);
     }
@@ -67,14 +67,14 @@ pub async fn run(cluster: &Cluster, command: Debug, access: Access<'_>, format: 
             "heddle: loading symbols; this may replay the guest to find Linux and its programs",
         );
     });
-    let symbols = symbols::load(&recording, &Control::default()).await?;
-    let (files, note) = loaded_files(&recording, &symbols, Viewpoint { icount, cpu: None }, true).await;
+    let symbols = symbols::load(&execution).await?;
+    let (files, note) = loaded_files(&execution, &symbols, Viewpoint { icount, cpu: None }, true).await;
     notice.abort();
     for note in symbols.notes.iter().chain(&note) {
         output::eprint_line(format_args!("heddle: note: {}", output::plain(note)));
     }
     let dir = Temporary::new("heddle-symbols-").context("cannot create a directory for the symbols")?;
-    let files = gdb_symbols::list(&symbols, files, &recording.manifest, dir.path());
+    let files = gdb_symbols::list(&symbols, files, &execution, dir.path());
     for file in &files {
         std::fs::write(&file.path, &file.contents)
             .with_context(|| format!("cannot write {}", file.path.display()))?;

@@ -10,8 +10,10 @@ use crate::catalog::recordings;
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, OK};
 use crate::output;
+use crate::work::local_replay;
 use anyhow::Result;
-use heddle_node::query::log_diff::{self, Difference, EventView, LogDiff};
+use heddle_inspect::diff::logs::{self, Difference, EventView, LogDiff};
+use heddle_node::control::Control;
 use serde::Serialize;
 
 /// The JSON and YAML output for two recordings.
@@ -45,12 +47,13 @@ pub async fn run(cluster: &Cluster, command: Diff, format: Format) -> Result<u8>
     let a = recordings::find(&cluster.store, &command.a).await?;
     let b = recordings::find(&cluster.store, &command.b).await?;
     recordings::ensure_events(&a).or_else(|_| recordings::ensure_events(&b))?;
-    if !log_diff::has_comparable_digests(&a.manifest, &b.manifest) {
+    if !logs::has_comparable_digests(&a.manifest, &b.manifest) {
         eprintln!(
             "ignoring digest events (hashes of the machine state), because the two recordings have them at different instruction counts"
         );
     }
-    let diff = log_diff::diff(&cluster.store, &a.manifest, &b.manifest).await?;
+    let open = |recording| local_replay::open_locally(cluster, recording, &[]).inspect(Control::default());
+    let diff = logs::diff(&open(&a), &open(&b)).await?;
     let view = match &diff {
         LogDiff::Equal { events } => DiffView { equal: true, events: Some(*events), difference: None },
         LogDiff::Different(difference) => {

@@ -9,11 +9,11 @@ use crate::output::{self, grouped, plain};
 use crate::work::local_replay;
 use crate::work::queries::Notes;
 use anyhow::{Context, Result};
+use heddle_inspect::dump::Dump;
+use heddle_inspect::location::resolve_within;
+use heddle_inspect::programs::{Viewpoint, loaded_files};
+use heddle_inspect::{gdb_symbols, symbols};
 use heddle_node::control::Control;
-use heddle_node::query::dump::Dump;
-use heddle_node::query::location::resolve_within;
-use heddle_node::query::programs::{Viewpoint, loaded_files};
-use heddle_node::query::{gdb_symbols, symbols};
 use heddle_proto::finding::shell_quote;
 use heddle_proto::query::tasks::Task;
 use serde::Serialize;
@@ -48,11 +48,12 @@ pub async fn run(cluster: &Cluster, command: args::Dump, format: Format) -> Resu
     if recording.manifest.builtin().is_some() {
         recordings::reject_qemu_option(&command.qemu, &command.recording)?;
     }
-    let recording =
-        local_replay::open_with_symbols(cluster, &recording, &command.qemu, &command.symbols).await?;
+    let recording = local_replay::open_with_symbols(cluster, &recording, &command.qemu, &command.symbols)
+        .await?
+        .inspect(Control::default());
     let at =
         Viewpoint { icount: resolve_within(&recording, &(&command.at).into()).await?, cpu: command.hart };
-    let symbols = symbols::load(&recording, &Control::default()).await?;
+    let symbols = symbols::load(&recording).await?;
     let dump = Dump::at(&recording, symbols.clone(), at).await?;
     let mut notes = Notes::default();
     symbols.notes.iter().chain(&dump.header.notes).for_each(|note| notes.print(note.clone()));
@@ -64,8 +65,7 @@ pub async fn run(cluster: &Cluster, command: args::Dump, format: Format) -> Resu
     let dir = PathBuf::from(format!("{file}.symbols"));
     let (files, note) = loaded_files(&recording, &symbols, at, false).await;
     note.into_iter().for_each(|note| notes.print(note));
-    for symbols in
-        gdb_symbols::list(&symbols, files, &recording.manifest, &dir).into_iter().filter(|_| path.is_file())
+    for symbols in gdb_symbols::list(&symbols, files, &recording, &dir).into_iter().filter(|_| path.is_file())
     {
         create_output_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         write_output_file(&symbols.path, &symbols.contents)?;

@@ -9,16 +9,14 @@ use crate::output::divergence::location;
 use crate::output::source::{Source, backtrace_lines};
 use crate::work::local_replay;
 use anyhow::Result;
-use heddle_node::backend::Recording;
+use heddle_inspect::cached::cached;
+use heddle_inspect::location::resolve_within;
+use heddle_inspect::paused::{HartSummary, Leaf, MemoryRequest, Register};
+use heddle_inspect::programs::{self, Viewpoint};
+use heddle_inspect::state::views::{MachineState, QemuState, View};
+use heddle_inspect::state::{self, MemoryDump, StateRequest};
+use heddle_inspect::{Execution, symbols};
 use heddle_node::control::Control;
-use heddle_node::query::cached::cached;
-use heddle_node::query::location::resolve_within;
-use heddle_node::query::programs::{self, Viewpoint};
-use heddle_node::query::qemu_state::{self, QemuState};
-use heddle_node::query::state::{
-    HartSummary, Leaf, MachineState, MemoryDump, MemoryRequest, Register, StateRequest, state_at,
-};
-use heddle_node::query::symbols;
 use heddle_proto::query::tasks::Task;
 use heddle_proto::query::{Frame, MemoryBase, MemoryRef};
 use heddle_proto::verdict::on_hart;
@@ -49,30 +47,29 @@ pub async fn run(cluster: &Cluster, command: State, format: Format) -> Result<u8
     if !is_qemu {
         recordings::reject_qemu_option(&command.qemu, name)?;
     }
-    let recording =
-        local_replay::open_with_symbols(cluster, &recording, &command.qemu, &command.symbols).await?;
+    let recording = local_replay::open_with_symbols(cluster, &recording, &command.qemu, &command.symbols)
+        .await?
+        .inspect(Control::default());
     let memory = match &command.memory {
         Some(memory) => Some(memory_request(&recording, memory, &command).await?),
         None => None,
     };
-    let control = &Control::default();
-    let notes = async { Ok(symbols::load(&recording, control).await?.notes.clone()) };
-    for note in cached(&recording, "notes on the symbols", control, notes).await? {
+    let notes = async { Ok(symbols::load(&recording).await?.notes.clone()) };
+    for note in cached(&recording, "notes on the symbols", notes).await? {
         output::eprint_line(format_args!("heddle: note: {}", output::plain(&note)));
     }
     let at = (&command.at).into();
     let request = StateRequest { hart: command.hart, memory };
-    if is_qemu {
-        let state = qemu_state::state_at(&recording, &at, request).await?;
-        print(name, &state, &state.backtrace, format, || qemu_text(name, &state))
-    } else {
-        let state = state_at(&recording, &at, request).await?;
-        print(name, &state, &state.backtrace, format, || state_text(name, &state, command.show_devices))
+    match state::at(&recording, &at, request).await?.into() {
+        View::Qemu(state) => print(name, &state, &state.backtrace, format, || qemu_text(name, &state)),
+        View::Builtin(state) => {
+            print(name, &state, &state.backtrace, format, || state_text(name, &state, command.show_devices))
+        }
     }
 }
 
 /// Resolves `--memory`. The address of a variable is always virtual.
-async fn memory_request(recording: &Recording, memory: &MemoryRef, command: &State) -> Result<MemoryRequest> {
+async fn memory_request(recording: &Execution, memory: &MemoryRef, command: &State) -> Result<MemoryRequest> {
     if let MemoryRef { base: MemoryBase::Address(address), offset, bytes: Some(bytes) } = *memory {
         return Ok(MemoryRequest {
             address: address.wrapping_add(offset),
@@ -80,18 +77,14 @@ async fn memory_request(recording: &Recording, memory: &MemoryRef, command: &Sta
             is_virtual: command.r#virtual,
         });
     }
-    let control = &Control::default();
     let icount = resolve_within(recording, &(&command.at).into()).await?;
     let at = Viewpoint { icount, cpu: command.hart.map(|hart| hart as u32) };
     let resolve = async {
-        let symbols = symbols::load(recording, control).await?;
+        let symbols = symbols::load(recording).await?;
 
-        Ok((
-            programs::resolve(recording, symbols.clone(), memory, at, control).await?,
-            symbols.note_on(memory),
-        ))
+        Ok((programs::resolve(recording, symbols.clone(), memory, at).await?, symbols.note_on(memory)))
     };
-    let ((address, bytes), note) = cached(recording, (memory, icount, at.cpu), control, resolve).await?;
+    let ((address, bytes), note) = cached(recording, (memory, icount, at.cpu), resolve).await?;
     if let Some(note) = note {
         output::eprint_line(format_args!("heddle: note: {}", output::plain(&note)));
     }
@@ -148,7 +141,7 @@ fn backtrace_text(backtrace: &[Frame]) -> String {
 
 fn memory_text(memory: Option<&MemoryDump>) -> String {
     let Some(MemoryDump { address, is_virtual, bytes }) = memory else { return String::new() };
-    format!("memory, {}\n{}", if *is_virtual { "virtual" } else { "physical" }, hex_dump(*address, bytes))
+    format!("memory, {}\n{}", if *is_virtual { "virtual" } else { "physical" }, hex_dump(address.0, bytes))
 }
 
 fn state_text(name: &str, state: &MachineState, with_leaf_values: bool) -> String {
@@ -158,7 +151,7 @@ fn state_text(name: &str, state: &MachineState, with_leaf_values: bool) -> Strin
         output::grouped(state.event),
         state.mode,
         on_hart(state.smp.as_ref().map(|smp| smp.selected)),
-        pc_text(state.pc, &state.backtrace, &state.instruction),
+        pc_text(state.pc.0, &state.backtrace, &state.instruction),
         output::grouped(state.virtual_ns.try_into().unwrap_or(0)),
     );
     text += &task_text(state.task.as_ref());
@@ -166,7 +159,7 @@ fn state_text(name: &str, state: &MachineState, with_leaf_values: bool) -> Strin
         for HartSummary { hart, mode, pc, is_waiting } in &smp.harts {
             let current = if *hart == smp.running { ", current" } else { "" };
             let waiting = if *is_waiting { ", waiting for an interrupt" } else { "" };
-            text += &format!("  hart {hart}  pc {pc:#x}, {mode} mode{current}{waiting}\n");
+            text += &format!("  hart {hart}  pc {:#x}, {mode} mode{current}{waiting}\n", pc.0);
         }
     }
     text += &backtrace_text(&state.backtrace);
@@ -181,8 +174,10 @@ fn state_text(name: &str, state: &MachineState, with_leaf_values: bool) -> Strin
 
 fn register_lines(registers: &[Register]) -> String {
     let line = |registers: &[Register]| {
-        let cells: Vec<String> =
-            registers.iter().map(|Register { name, value }| format!("{name:<12} {value:<#18x}")).collect();
+        let cells: Vec<String> = registers
+            .iter()
+            .map(|Register { name, value }| format!("{name:<12} {:<#18x}", value.0))
+            .collect();
         format!("  {}\n", cells.join("  ").trim_end())
     };
     registers.chunks(REGISTERS_PER_LINE).map(line).collect()

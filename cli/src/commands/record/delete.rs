@@ -12,7 +12,7 @@ use crate::exit::{CORRUPT, INTERRUPTED, OK, USAGE, coded};
 use crate::process::signals::shutdown_signal;
 use anyhow::Result;
 use heddle_coordinator_client::recordings::Listing;
-use heddle_node::cache::Cache;
+use heddle_node::answer_cache;
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
 use std::io::IsTerminal;
@@ -86,7 +86,7 @@ async fn delete_all(cluster: &Cluster, recordings: &[Recording], is_purge: bool)
             true => cluster.store.purge(recording.id()).await?,
             false => cluster.store.delete(recording.id()).await?,
         }
-        Cache::forget(recording.id());
+        answer_cache::forget(recording.id());
         eprintln!("deleted {}", name_and_id(recording));
     }
     Ok(())

@@ -12,13 +12,13 @@ use crate::output::replacement::{Replacement, remove_abandoned};
 use crate::output::{self, counted, plain, quoted};
 use crate::work::local_replay;
 use anyhow::{Context, Result};
+use heddle_inspect::symbols;
 use heddle_link::backoff::Backoff;
 use heddle_link::clock::unix_ms;
 use heddle_node::container::Attachments;
 use heddle_node::control::Control;
 use heddle_node::qemu::install::uploaded::imported::Portable;
 use heddle_node::qemu::log_file;
-use heddle_node::query::symbols;
 use heddle_node::transfer::{self, sources};
 use heddle_proto::selector::Selector;
 use heddle_proto::v1;
@@ -118,8 +118,8 @@ impl Packer<'_> {
             self.emulator = Some((build.clone(), attachments.clone()));
         }
         if self.command.with_sources {
-            let opened = local_replay::open_locally(self.cluster, recording, &[]);
-            let paths = symbols::load(&opened, &Control::default()).await?.table.source_files();
+            let opened = local_replay::open_locally(self.cluster, recording, &[]).inspect(Control::default());
+            let paths = symbols::load(&opened).await?.table.source_files();
             let total = counted(paths.len(), "source file");
             if paths.is_empty() {
                 eprintln!(

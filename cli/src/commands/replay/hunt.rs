@@ -141,7 +141,7 @@ pub async fn run(cluster: &Cluster, mut command: Hunt, format: Format) -> Result
     // An older cluster answers no queries, but the built-in machine's symbols can be read here.
     if details.source.has_failed && recording.manifest.builtin().is_some() && pc.is_some() {
         let local = local_replay::open_with_symbols(cluster, &recording, &[], &command.symbols).await?;
-        let located = heddle_node::query::span::locate(&local, pc, None, Default::default()).await;
+        let located = heddle_inspect::span::locate(&local.inspect(Default::default()), pc, None).await;
         details.source = Source::new(located.ok().and_then(|located| located.at), vec![]);
     }
     match format {

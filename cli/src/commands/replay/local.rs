@@ -11,11 +11,11 @@ use crate::work::local_replay;
 use anyhow::{Result, bail};
 use heddle_coordinator::work::confirm::{self, Confirmation, INCONCLUSIVE_RETRIES, Step};
 use heddle_coordinator::work::job::{FAULT_NEEDS_BUILTIN, is_faulty_qemu};
+use heddle_inspect::location::Location;
 use heddle_node::backend;
 use heddle_node::control::{Control, Replayed};
-use heddle_node::error::Inconclusive;
-use heddle_node::query::location::Location;
-use heddle_node::query::range::Range;
+use heddle_node::error::BackendError;
+use heddle_node::verify::range::Range;
 use heddle_proto::Verdict;
 use heddle_proto::report::{Conclusion, Judgement, ReplayReport};
 use heddle_proto::verdict::TaskResult;
@@ -171,8 +171,8 @@ impl Replayer<'_> {
                     };
                     return Ok((verdict.clone(), Some(replayed)));
                 }
-                Err(error) if error.is::<Inconclusive>() && retries < INCONCLUSIVE_RETRIES => retries += 1,
-                Err(error) => return Err(error),
+                Err(BackendError::Inconclusive(_)) if retries < INCONCLUSIVE_RETRIES => retries += 1,
+                Err(error) => return Err(error.into()),
             }
         }
     }

@@ -1,11 +1,15 @@
-//! Reads any register of a paused QEMU through its gdb server, and all of its memory through its monitor.
+//! Makes a paused QEMU a [`PausedMachine`]. Its gdb server shows any register, and its monitor all of the memory.
 
 use super::Paused;
-use crate::paused::PausedMachine;
-use crate::qemu::gdb_registers;
+use crate::qemu::registers::parse_pc;
+use crate::qemu::stepper::Reached;
 use crate::qemu::stopped::Stopped;
+use crate::qemu::{disassembly, gdb_registers};
 use anyhow::{Context, Result, ensure};
+use heddle_inspect::paused::{MemoryRequest, Moment, PausedMachine, Register, Registers};
+use heddle_observe::hits::Kind;
 use heddle_observe::probe_messages::{Command, PIECE_BYTES, Reply};
+use heddle_proto::query::Hex;
 use heddle_symbols::{Architecture, Backtrace, Guest, Symbols};
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -18,21 +22,104 @@ const PRINTED_BYTES_MAX: usize = 16 << 10;
 const MEMORY_BYTES_MAX: u64 = 256 << 30;
 
 impl PausedMachine for Paused {
+    fn icount(&self) -> u64 {
+        self.stepper.icount
+    }
+
     fn running_cpu(&self) -> u32 {
         self.stepper.turns.at(self.stepper.icount)
+    }
+
+    fn select(&mut self, cpu: Option<u32>) -> Result<u32> {
+        self.stepper.selected = cpu;
+        self.registers = self.stepper.registers()?;
+        Ok(self.stepper.cpu())
+    }
+
+    fn move_to(&mut self, moment: Moment) -> Result<u32> {
+        // Only a step stops before the traps at its icount.
+        let steps = matches!(moment, Moment::BeforeTrap(_));
+        let icount = moment.icount().saturating_sub(steps.into()).min(self.end);
+        let reached = self.stepper.advance_past_traps(icount)?;
+        ensure!(
+            reached == Reached::Target || icount == self.end,
+            "the replay does not reach icount {icount}"
+        );
+        let cpu = moment.cpu();
+        // The instruction of another CPU makes no difference.
+        let running = self.stepper.turns.at(icount);
+        if steps && self.stepper.icount < moment.icount() && cpu == Some(running) {
+            self.stepper.connect_gdb_server()?;
+            self.stepper.step(running)?;
+        }
+        let selected = self.select(cpu)?;
+        if let Moment::BeforeTrap(trap) = moment {
+            let pc = parse_pc(&self.registers);
+            let is_before = if trap.kind == Kind::Exception { pc == trap.pc } else { pc != trap.related };
+            ensure!(is_before, "QEMU cannot pause before the trap at icount {}", trap.icount);
+        }
+        Ok(selected)
     }
 
     fn architecture(&self) -> Option<Architecture> {
         self.general_registers().map(|(architecture, _)| architecture).filter(|_| !self.is_big_endian())
     }
 
-    fn guest(&mut self, cpu: u32, isolated: Option<u64>) -> Result<Box<dyn Guest + '_>> {
-        self.select(Some(cpu))?;
-        self.selected_guest(isolated)
+    fn registers(&self) -> Registers {
+        let register = |(name, value)| Register { name, value: Hex(value) };
+        Registers {
+            pc: parse_pc(&self.registers),
+            sp: self.stack_pointer(),
+            word_bytes: self.word_bytes(),
+            is_big_endian: self.is_big_endian(),
+            general: self.register_values().into_iter().map(register).collect(),
+            text: Some(self.registers.replace('\r', "")),
+            ..Registers::default()
+        }
     }
 
-    fn unwind(&mut self, cpu: u32, symbols: &Symbols) -> Result<Backtrace> {
-        self.select(Some(cpu)).map(|()| self.backtrace(symbols))
+    fn instruction(&mut self) -> String {
+        self.stepper.instruction(&self.registers)
+    }
+
+    fn disassemble(&mut self, start: Option<u64>, count: usize) -> Vec<(u64, String)> {
+        let start = start.map_or("$pc".into(), |start| format!("{start:#x}"));
+        disassembly::lines(|command| self.stepper.hmp(command), &start, count).unwrap_or_default()
+    }
+
+    fn read(&mut self, range: MemoryRequest, symbols: &Symbols) -> Result<Vec<u8>> {
+        match range.is_virtual {
+            true => self.read_virtual(range.address, range.bytes, symbols),
+            false => self.read_directly(range.address, range.bytes, false),
+        }
+    }
+
+    fn guest(&mut self, isolated: Option<u64>) -> Result<Box<dyn Guest + '_>> {
+        let cpu = self.stepper.cpu();
+        let mut target = self.readable.context("cannot read the registers of this CPU")?;
+        // The emulator for aarch64 also has 32-bit CPUs. A 64-bit CPU keeps its description while it runs 32-bit code.
+        let may_be_narrow = target.architecture == Architecture::Aarch64 && !target.is_cortex_m;
+        if may_be_narrow
+            && self.architecture() == Some(Architecture::Arm)
+            && self.connect()?.contains_key("r0")
+        {
+            target.architecture = Architecture::Arm;
+        }
+        let ask = move |command| match command {
+            Command::Read { address, is_virtual } => {
+                self.read_directly(address, PIECE_BYTES as u64, is_virtual).or(Err(Reply::Untranslated))
+            }
+            _ => self.register(command).ok_or(Reply::Absent),
+        };
+        Ok(Box::new(Stopped::new(Box::new(ask), target, cpu as u8, isolated)))
+    }
+
+    fn unwind(&mut self, symbols: &Symbols) -> Backtrace {
+        self.backtrace(symbols)
+    }
+
+    fn has_failed(&self) -> bool {
+        self.stepper.has_failed
     }
 
     fn memory(&mut self) -> Result<Vec<(u64, Vec<u8>)>> {
@@ -52,7 +139,7 @@ impl PausedMachine for Paused {
             let mut contents = vec![0; (range.end() - range.start()) as usize + 1];
             for (part, address) in contents.chunks_mut(part_bytes).zip(range.clone().step_by(part_bytes)) {
                 let saved = if is_private {
-                    self.read(address, part.len() as u64, false)?
+                    self.read_directly(address, part.len() as u64, false)?
                 } else {
                     self.save(address, part.len())?
                 };
@@ -70,27 +157,6 @@ impl PausedMachine for Paused {
 }
 
 impl Paused {
-    /// Like [`PausedMachine::guest`], for the selected CPU.
-    pub(super) fn selected_guest(&mut self, isolated: Option<u64>) -> Result<Box<dyn Guest + '_>> {
-        let cpu = self.stepper.cpu();
-        let mut target = self.readable.context("cannot read the registers of this CPU")?;
-        // The emulator for aarch64 also has 32-bit CPUs. A 64-bit CPU keeps its description while it runs 32-bit code.
-        let may_be_narrow = target.architecture == Architecture::Aarch64 && !target.is_cortex_m;
-        if may_be_narrow
-            && self.architecture() == Some(Architecture::Arm)
-            && self.connect()?.contains_key("r0")
-        {
-            target.architecture = Architecture::Arm;
-        }
-        let ask = move |command| match command {
-            Command::Read { address, is_virtual } => {
-                self.read(address, PIECE_BYTES as u64, is_virtual).or(Err(Reply::Untranslated))
-            }
-            _ => self.register(command).ok_or(Reply::Absent),
-        };
-        Ok(Box::new(Stopped::new(Box::new(ask), target, cpu as u8, isolated)))
-    }
-
     /// Reads the register that a command asks for.
     fn register(&mut self, command: Command) -> Option<Vec<u8>> {
         // Connecting makes QEMU save a snapshot, so it waits until a register is needed.

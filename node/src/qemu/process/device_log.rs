@@ -26,9 +26,6 @@ const CONDITION_CODE_MARK: &str = "sleep=on,align=off,sleep=on,";
 /// The reason why a QEMU lacks a feature of the tap, and the remedy.
 pub(crate) const NO_FUNCTIONS: &str = "Heddle's tap library cannot call this QEMU's functions; use a dynamically linked QEMU that \
                                        is configured with --enable-modules, or is neither stripped nor built with --enable-lto";
-/// The remedy for a QEMU that lacks symbols.
-pub(crate) const SYMBOLS_REMEDY: &str =
-    "configure QEMU with --enable-modules, or neither strip it nor use --enable-lto";
 /// The warning for a QEMU whose tap cannot keep waiting packets.
 pub(crate) const DROPS_PACKETS: &str =
     "each pause or snapshot drops the network packets that wait for the guest, which can spoil a replay";

@@ -3,7 +3,6 @@
 use super::QemuSpan;
 use super::holds::Holds;
 use super::power_on::InitialPage;
-use crate::error::BrokenSnapshot;
 use crate::qemu::install::builds::{QemuBuild, recorded_dialect};
 use crate::qemu::process::device_log::logs_devices;
 use crate::qemu::process::host_access::check_semihosting;
@@ -14,6 +13,7 @@ use crate::qemu::process::{Launch, Process};
 use crate::qemu::shared_folder::join_next;
 use crate::qemu::snapshot::{Restore, Root, VM_STATE};
 use anyhow::{Context, Result, ensure};
+use heddle_inspect::error::BrokenSnapshot;
 use heddle_proto::qemu::RoleSource;
 use heddle_qemu::adaptation::Adaptation;
 use heddle_qemu::capabilities::SANDBOX;

@@ -63,7 +63,7 @@ impl Guest {
     fn with_cache(&self, size: &str, line: &str) -> CommandOutput {
         let mut command = self.embedded.command();
         command.env("XDG_CACHE_HOME", self.dir.path().join("cache")).env("HEDDLE_CACHE_SIZE", size);
-        command.env("RUST_LOG", "heddle_node::query::span=debug").current_dir(&self.dir);
+        command.env("RUST_LOG", "heddle_inspect::span=debug").current_dir(&self.dir);
         run(command.args(line.split_whitespace()).args(["-o", "json"]), b"")
     }
 

@@ -11,11 +11,10 @@ use crate::output::{self, grouped, plain};
 use crate::work::local_replay;
 use crate::work::queries::Notes;
 use anyhow::{Context, Result};
-use heddle_node::backend::Recording;
+use heddle_inspect::diff::interleavings::Interleavings;
+use heddle_inspect::diff::runs::{self, Line, ObservedRun, RunDiff, Suspect};
+use heddle_inspect::{Execution, profile, span, symbols};
 use heddle_node::control::Control;
-use heddle_node::query::interleavings::Interleavings;
-use heddle_node::query::run_diff::{self, Line, ObservedRun, RunDiff, Suspect};
-use heddle_node::query::{profile, span, symbols};
 use heddle_proto::RecordingId;
 use heddle_proto::query::Coverage;
 use heddle_proto::query::race::{Race, RaceKind};
@@ -51,7 +50,11 @@ pub async fn run(cluster: &Cluster, names: [&str; 3], command: &Diff, format: Fo
         let recording = recordings::find(&cluster.store, name)
             .await
             .with_context(|| format!("cannot replay {}", plain(name)))?;
-        opened.push(local_replay::open_with_symbols(cluster, &recording, &[], &command.symbols).await?);
+        opened.push(
+            local_replay::open_with_symbols(cluster, &recording, &[], &command.symbols)
+                .await?
+                .inspect(Control::default()),
+        );
     }
     let (a, b, bad) = tokio::join!(
         observe(&opened[0], names[0]),
@@ -68,13 +71,12 @@ pub async fn run(cluster: &Cluster, names: [&str; 3], command: &Diff, format: Fo
         );
         bad.forget_code();
     }
-    let symbols = symbols::load(&opened[2], &Control::default()).await?;
+    let symbols = symbols::load(&opened[2]).await?;
     let mut notes = Notes::default();
     symbols.notes.iter().for_each(|note| notes.print(note.clone()));
-    let diff = run_diff::diff([&a, &b], &bad, &symbols.table);
+    let diff = runs::diff([&a, &b], &bad, &symbols.table);
     let pc = diff.source_lines.first().map(|line| line.pc.0);
-    let located =
-        span::locate(&opened[2], pc, diff.first_icount, Control::default()).await.unwrap_or_default();
+    let located = span::locate(&opened[2], pc, diff.first_icount).await.unwrap_or_default();
     let source = Source::new(located.at, located.backtrace);
     let next = diff.first_icount.map(|icount| debug_command(opened[2].manifest.id, icount));
     let id = opened[2].manifest.id;
@@ -99,7 +101,7 @@ pub async fn run(cluster: &Cluster, names: [&str; 3], command: &Diff, format: Fo
 }
 
 /// Returns the races and interrupted places that only the last of three runs has.
-async fn unique_interleavings(runs: &[Recording], failure_icount: u64) -> Result<Vec<Race>> {
+async fn unique_interleavings(runs: &[Execution], failure_icount: u64) -> Result<Vec<Race>> {
     if runs.iter().any(|run| run.row.committed_icount > LONG_RUN_INSTRUCTIONS) {
         output::eprint_line("heddle: comparing the races, which may take minutes; --no-races skips this");
     }
@@ -129,11 +131,11 @@ fn print_interleavings(unique: &[Race], bad: &str, id: RecordingId) -> Result<()
 }
 
 /// Returns the behaviour of a run, and whether that includes its code.
-async fn observe(recording: &Recording, name: &str) -> Result<(ObservedRun, bool)> {
+async fn observe(recording: &Execution, name: &str) -> Result<(ObservedRun, bool)> {
     let run = async {
-        let has_symbols = !symbols::load(recording, &Control::default()).await?.table.is_empty();
+        let has_symbols = !symbols::load(recording).await?.table.is_empty();
         let profile = match has_symbols {
-            true => match profile::whole(recording, Coverage::Executed, Control::default()).await {
+            true => match profile::whole(recording, Coverage::Executed).await {
                 // The consoles can still be compared on a QEMU without plugins.
                 Err(error) if exit_code(&error) == INCOMPATIBLE => {
                     output::eprint_line(format_args!(

@@ -1,0 +1,5 @@
+//! Compares executions: two logs, or a bad run with good ones.
+
+pub mod interleavings;
+pub mod logs;
+pub mod runs;

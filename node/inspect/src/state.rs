@@ -1,0 +1,121 @@
+//! Reads the registers, the stack, some memory and the devices of a machine at a location in a recording.
+
+pub mod views;
+
+use crate::cached::cached;
+use crate::execution::Execution;
+use crate::location::{Location, resolve_within};
+use crate::paused::{Internals, MemoryRequest, PausedMachine, Registers, check_hart};
+use crate::{backtrace, symbols, tasks};
+use anyhow::Result;
+use heddle_link::boxed;
+use heddle_proto::query::tasks::Task;
+use heddle_proto::query::{Frame, Hex};
+use serde::{Deserialize, Serialize};
+
+/// The optional parts of a state query.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StateRequest {
+    /// The hart whose registers and address space to read. The default is the running hart.
+    pub hart: Option<usize>,
+    /// The memory to read.
+    pub memory: Option<MemoryRequest>,
+}
+
+/// The state of one CPU and its machine before an instruction.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct State {
+    /// The number of instructions executed.
+    pub icount: u64,
+    /// The CPU that the state describes.
+    pub cpu: u32,
+    /// The CPU that executes the next instruction.
+    pub running_cpu: u32,
+    /// The number of CPUs.
+    pub cpus: u32,
+    /// The CPU's registers.
+    pub registers: Registers,
+    /// The disassembled instruction at the program counter, if it is known.
+    pub instruction: String,
+    /// The task that the CPU runs, if it is known.
+    pub task: Option<Task>,
+    /// The stack, innermost frame first. It is empty if the guest has no symbols.
+    pub backtrace: Vec<Frame>,
+    /// The requested memory.
+    pub memory: Option<MemoryDump>,
+    /// The guest's clock, if the emulator shows it.
+    pub clock_ns: Option<i64>,
+    /// The devices and the other CPUs, if the emulator shows them.
+    pub internals: Option<Internals>,
+}
+
+/// The contents of a range of guest memory.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct MemoryDump {
+    /// The address of the first byte.
+    pub address: Hex,
+    /// Whether the address is virtual rather than physical.
+    #[serde(rename = "virtual")]
+    pub is_virtual: bool,
+    /// The contents, which are serialized as one hexadecimal string.
+    #[serde(with = "hex_bytes")]
+    pub bytes: Vec<u8>,
+}
+
+/// Replays a recording up to `location`, and returns the state there.
+#[boxed]
+pub async fn at(execution: &Execution, location: &Location, request: StateRequest) -> Result<State> {
+    request.hart.map(|hart| check_hart(hart, execution.manifest.cpus() as usize)).transpose()?;
+    let icount = resolve_within(execution, location).await?;
+    cached(execution, ("state", icount, request), replay_to(execution, icount, request)).await
+}
+
+#[boxed]
+async fn replay_to(execution: &Execution, icount: u64, request: StateRequest) -> Result<State> {
+    let symbols = symbols::load(execution).await?;
+    let cpus = execution.manifest.cpus();
+    let shared = symbols.clone();
+    let read = move |machine: &mut dyn PausedMachine| {
+        let running_cpu = machine.running_cpu();
+        let cpu = machine.select(request.hart.map(|hart| hart as u32))?;
+        let registers = machine.registers();
+        let memory = request.memory.map(|range| {
+            let bytes = machine.read(range, &shared.table)?;
+            anyhow::Ok(MemoryDump { address: Hex(range.address), is_virtual: range.is_virtual, bytes })
+        });
+        let memory = memory.transpose()?;
+        let instruction = machine.instruction();
+        let inner = (!shared.table.is_empty()).then(|| machine.unwind(&shared.table));
+        let state = State {
+            icount: machine.icount(),
+            cpu,
+            running_cpu,
+            cpus,
+            registers,
+            instruction,
+            task: tasks::running(machine, cpu, &shared),
+            backtrace: vec![],
+            memory,
+            clock_ns: machine.clock_ns(),
+            internals: machine.internals(),
+        };
+        Ok((state, inner))
+    };
+    let (mut state, inner) = execution.pause(icount, read).await?;
+    if let Some(inner) = inner {
+        state.backtrace = backtrace::complete(execution, state.icount, state.cpu, inner, symbols).await;
+    }
+    Ok(state)
+}
+
+mod hex_bytes {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&hex::encode(bytes))
+    }
+
+    pub(super) fn deserialize<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+        hex::decode(String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
+    }
+}
