@@ -5,7 +5,7 @@ use heddle_inspect::error::QueryError;
 use heddle_link::channel::{self, is_certificate_error};
 use heddle_node::builtin::record::BadRequest;
 use heddle_node::error::{Inconclusive, needs_another_build};
-use heddle_node::input_file::BadFile;
+use heddle_node::files::input_file::BadFile;
 use heddle_node::qemu::record::MissingFile;
 use heddle_proto::manifest::ManifestError;
 use heddle_proto::report::{Conclusion, Judgement};

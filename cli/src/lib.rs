@@ -28,7 +28,7 @@ pub fn main() -> ExitCode {
         return stand_in::front::main(arguments).into();
     }
     if first == stand_in::recorder::ENTER {
-        heddle_node::user_settings::apply_own();
+        heddle_node::host::user_settings::apply_own();
         return block_on(telemetry::SERVICE, stand_in::recorder::run());
     }
     if first == stand_in::cover::ENTER {
@@ -58,7 +58,7 @@ fn start_with<F: Future<Output = anyhow::Result<u8>>>(
     run: impl FnOnce(args::Args) -> F,
     prints_warnings: impl FnOnce(&args::Command) -> bool,
 ) -> ExitCode {
-    heddle_node::user_settings::apply_own();
+    heddle_node::host::user_settings::apply_own();
     let (args, warnings) = args::Args::parse_checked(std::env::args_os()).unwrap_or_else(|error| {
         if error.use_stderr() {
             work::batch::junit::invalidate(&Vec::from_iter(
@@ -123,6 +123,6 @@ fn block_on(service: &'static str, command: impl Future<Output = anyhow::Result<
     // Leave the runtime running until the process exits. Dropping it would wait for a thread that reads from the
     // terminal, and shutting it down in the background makes a blocking task panic if it uses a timer.
     std::mem::forget(runtime);
-    heddle_node::disk_image::remove_copies();
+    heddle_node::files::disk_image::remove_copies();
     ExitCode::from(code)
 }

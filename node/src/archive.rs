@@ -5,12 +5,12 @@ pub(crate) mod maintenance;
 pub mod restore;
 
 use crate::backend::TaskContext;
-use crate::blocks::BlockCache;
-use crate::container::blocks_of;
-use crate::metrics::METRICS;
+use crate::files::blocks::BlockCache;
+use crate::host::metrics::METRICS;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::uploaded;
 use crate::qemu::shared_folder::blocks_in_log;
+use crate::transfer::container::blocks_of;
 use anyhow::{Context, Result};
 use heddle_archive::push::push;
 use heddle_archive::quota::QuotaExceeded;

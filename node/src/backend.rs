@@ -16,11 +16,11 @@ pub use context::{Emulators, TaskContext};
 pub(crate) use inspection::send_console;
 pub use rerun::{CHANGED_FROM, JOB, Rerun, shows_serial_file};
 
-use crate::console::{Console, Watermarks};
+use crate::control::console::{Console, Watermarks};
+use crate::control::gdb_server::{DebugOptions, GdbServer};
 use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
 use crate::error::BackendError;
-use crate::gdb_server::{DebugOptions, GdbServer};
 use anyhow::{Context, Result};
 use heddle_inspect::probe::Probe;
 use heddle_inspect::replayer::{Observed, Visitor};

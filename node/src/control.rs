@@ -1,6 +1,13 @@
-//! Types shared by all replays: [`Control`] stops and monitors a replay, and [`Replayed`] is its result.
+//! The means by which a caller drives either emulator. [`Control`] stops and monitors a replay, and [`Replayed`] is its
+//! result. The submodules connect a guest to its console, its input and gdb.
 
-use crate::slots::SlotTicket;
+pub mod chaos;
+pub mod console;
+pub mod gdb_server;
+pub mod input_script;
+pub mod slots;
+
+use crate::control::slots::SlotTicket;
 use heddle_proto::query::console::TEXT_BYTES_MAX;
 use heddle_proto::verdict::TaskResult;
 use heddle_replay_engine::Snapshot;

@@ -25,7 +25,7 @@ pub use supervisor::{Supervised, Supervisor, Typing};
 
 use crate::backend::{CHANGED_FROM, JOB, Recording};
 use crate::control::Control;
-use crate::symbol_files;
+use crate::files::symbol_files;
 use anyhow::{Context, Result, bail, ensure};
 use conclusion::{conclude, end_labels};
 use heddle_link::boxed;

@@ -1,44 +1,28 @@
-//! Runs emulators: records guests, replays recordings, and answers queries about them.
+//! Runs emulators: records guests, replays recordings, and lets [`heddle_inspect`] answer questions about them.
 //!
-//! The modules form layers. Each layer imports only from the layers below it.
+//! The table follows the path of a recording. A module imports only from the rows above it.
 //!
-//! | layer | job |
+//! | modules | job |
 //! |---|---|
-//! | [`worker`] | leases tasks from the coordinator and reports their results |
-//! | [`guest`], [`archive`], [`transfer`], [`recovery`], [`verify`] | operations on whole recordings |
-//! | [`query`] | answers questions about an execution |
-//! | [`backend`], [`container`] | one interface to both emulators; the export file format |
-//! | [`builtin`], [`qemu`] | the two emulators, which do not import each other |
+//! | [`error`], [`host`], [`files`], [`control`] | prepare a run: the guest's files, its console and its input |
 //! | [`delivery`] | sends a recorder's events and snapshots to the store |
-//! | all other modules | small types that the layers above share |
+//! | [`builtin`], [`qemu`] | record and replay; the two emulators do not import each other |
+//! | [`backend`] | one interface to both emulators, for a stored recording |
+//! | [`verify`], [`guest`], [`transfer`] | check a recording, run its guest again, or move it to or from a file |
+//! | [`archive`] | moves recordings to and from an archive or a backup |
+//! | [`worker`] | leases such tasks from the coordinator, and reports their results |
 #![forbid(unsafe_code)]
 
-pub mod answer_cache;
 pub mod archive;
 pub mod backend;
-pub mod blocks;
 pub mod builtin;
-pub mod chaos;
-pub mod completeness;
-pub mod console;
-pub mod container;
 pub mod control;
 pub mod delivery;
-pub mod disk_image;
 pub mod error;
-pub mod gdb_server;
+pub mod files;
 pub mod guest;
-pub mod input_file;
-pub mod input_script;
-mod metrics;
+pub mod host;
 pub mod qemu;
-pub mod recovery;
-mod replaced_file;
-pub mod replacement;
-pub mod slots;
-pub mod symbol_files;
 pub mod transfer;
-pub mod user_settings;
 pub mod verify;
 pub mod worker;
-pub mod xdg;

@@ -2,14 +2,16 @@
 //!
 //! An import derives its writer's token from the file's hash, so the store recognizes a retry and resumes it.
 
+pub mod completeness;
+pub mod container;
+pub mod recovery;
 pub mod sources;
 
-use crate::blocks::{BlockCache, image_blocks, images_of, put_missing};
-use crate::completeness;
-use crate::container::{Attachments, Container, Summary, Writer, blocks_of, snapshot_lister};
 use crate::delivery::import::ImportWriter;
 use crate::delivery::rewrite::events_per_read;
+use crate::files::blocks::{BlockCache, image_blocks, images_of, put_missing};
 use crate::qemu::shared_folder::blocks_in_log;
+use crate::transfer::container::{Attachments, Container, Summary, Writer, blocks_of, snapshot_lister};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::TryStreamExt;

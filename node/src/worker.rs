@@ -10,12 +10,12 @@ mod queries;
 mod task_build;
 
 use crate::backend::{Emulators, TaskContext};
-use crate::blocks::DiskCache;
 use crate::control::Control;
+use crate::control::slots::Slots;
+use crate::files::blocks::DiskCache;
 use crate::guest::GuestConsoles;
 use crate::qemu::install::offer::QemuOffer;
 use crate::qemu::install::uploaded::UploadedEmulators;
-use crate::slots::Slots;
 use anyhow::{Context, Result};
 use heddle_archive::Catalog;
 use heddle_link::boxed;

@@ -16,7 +16,7 @@ use heddle_cli::catalog::recordings;
 use heddle_cli::cluster::Cluster;
 use heddle_cli::exit::{OK, USAGE, coded};
 use heddle_cli::local::LocalCluster;
-use heddle_node::answer_cache::SIZE_VARIABLE;
+use heddle_node::host::answer_cache::SIZE_VARIABLE;
 use seeks::Seeks;
 use serde::Deserialize;
 use std::path::Path;

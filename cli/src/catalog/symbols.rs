@@ -5,7 +5,7 @@ use crate::args::ExtraSymbols;
 use crate::cluster::Cluster;
 use anyhow::{Context, Result};
 use heddle_inspect::symbol_file::LocalSymbolFile;
-use heddle_node::symbol_files;
+use heddle_node::files::symbol_files;
 use heddle_proto::query::SymbolFile;
 
 /// Reads and checks the files that `--symbols` options name.

@@ -15,7 +15,7 @@ use heddle_link::backoff::Backoff;
 use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, connect, each, is_certificate_error, is_denied};
 use heddle_link::tls::Credentials;
 use heddle_link::tunnel::{Mode, Tunnel};
-use heddle_node::xdg::{self, BaseDir};
+use heddle_node::host::xdg::{self, BaseDir};
 use heddle_proto::v1;
 use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_proto::v1::node_client::NodeClient;
@@ -171,9 +171,12 @@ impl Cluster {
         let (file, embedded) = Embedded::open(dir).await?;
         let cluster = Cluster::new(file, dir.join("outbox"), Some(embedded))?;
         if cluster.has_node_in_this_process() {
-            for message in
-                heddle_node::recovery::recover(&cluster.store, &cluster.coordinator, &cluster.outbox_dir)
-                    .await
+            for message in heddle_node::transfer::recovery::recover(
+                &cluster.store,
+                &cluster.coordinator,
+                &cluster.outbox_dir,
+            )
+            .await
             {
                 eprintln!("heddle: {message}");
             }

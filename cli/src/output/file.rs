@@ -4,7 +4,7 @@
 use super::replacement::Replacement;
 use crate::exit::{USAGE, coded};
 use anyhow::{Context, Result};
-use heddle_node::user_settings::{user_umask, with_user_umask};
+use heddle_node::host::user_settings::{user_umask, with_user_umask};
 use std::fs::{self, Permissions};
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;

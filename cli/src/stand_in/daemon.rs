@@ -7,7 +7,7 @@ use crate::exit::{OK, UNEXPECTED};
 use crate::output::eprint_line;
 use crate::process::signals::Signals;
 use anyhow::{Context, Result};
-use heddle_node::user_settings::close_inherited_files;
+use heddle_node::host::user_settings::close_inherited_files;
 use rustix::process::{Pid, Signal, getpid, getppid, kill_process};
 use std::io::Read;
 use std::os::unix::process::CommandExt;

@@ -8,7 +8,7 @@ use crate::output::eprint_line;
 use crate::process::signals::Signals;
 use crate::terminal::RawTerminal;
 use anyhow::{Context, Result};
-use heddle_node::user_settings;
+use heddle_node::host::user_settings;
 use heddle_qemu::command::StdinUse;
 use heddle_qemu::query::is_query;
 use rustix::event::{PollFd, PollFlags, poll};

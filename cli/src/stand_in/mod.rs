@@ -22,8 +22,8 @@ pub mod recorder;
 pub mod report;
 pub mod script;
 
+use heddle_node::host::user_settings;
 use heddle_node::qemu::install::builds::{PROBE_VARIABLE, STAND_IN_ANSWER};
-use heddle_node::user_settings;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitStatus};
 

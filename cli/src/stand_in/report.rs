@@ -3,7 +3,7 @@
 //! Each recorder locks one file in the run's directory for as long as it lives, and appends a line of JSON whenever
 //! its guest's state changes.
 
-use heddle_node::xdg::{BaseDir, heddle_dir};
+use heddle_node::host::xdg::{BaseDir, heddle_dir};
 use heddle_proto::RecordingId;
 use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};

@@ -104,7 +104,7 @@ impl Script {
         let text = format!("{HEADER}# {json}\nexec {heddle} {ENTER} \"$0\" \"$@\"\n");
         // Renaming keeps a running stand-in intact, and does not follow a link.
         let new = dir.join(format!(".heddle-{}", rand::random::<u64>()));
-        let mode = 0o777 & !heddle_node::user_settings::user_umask().unwrap_or(0o077);
+        let mode = 0o777 & !heddle_node::host::user_settings::user_umask().unwrap_or(0o077);
         let written = std::fs::write(&new, text)
             .and_then(|()| std::fs::set_permissions(&new, Permissions::from_mode(mode)))
             .and_then(|()| std::fs::rename(&new, &path));

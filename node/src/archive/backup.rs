@@ -1,7 +1,7 @@
 //! Backs up a whole cluster. The command `heddle backup` and policies share this code.
 
 use super::{pack_loose_blocks, store_emulator};
-use crate::blocks::BlockCache;
+use crate::files::blocks::BlockCache;
 use crate::qemu::install::builds::QemuBuild;
 use anyhow::Result;
 use futures_util::{StreamExt, stream};

@@ -5,7 +5,7 @@
 
 use super::backup::{BackupReport, BackupRun};
 use crate::backend::TaskContext;
-use crate::metrics::METRICS;
+use crate::host::metrics::METRICS;
 use anyhow::{Context, Result, bail};
 use heddle_archive::backup::destination::{self, BackupMode};
 use heddle_archive::compact::{self, DEFAULT_LEVEL};

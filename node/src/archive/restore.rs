@@ -1,9 +1,9 @@
 //! Stores the recordings of an archive or a backup in a cluster.
 
 use super::pack_loose_blocks;
-use crate::blocks::BlockCache;
-use crate::completeness;
 use crate::delivery::import::ImportWriter;
+use crate::files::blocks::BlockCache;
+use crate::transfer::completeness;
 use anyhow::{Context, Result, ensure};
 use heddle_archive::format::{
     Entry, PackPart, is_current, is_incomplete, labels_of, object_number, rechained,

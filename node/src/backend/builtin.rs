@@ -4,17 +4,17 @@
 //! snapshot before it waits for a slot. Only the blocks of disks are fetched while the guest runs.
 
 use super::{Backend, Comparison, Recording, Rerun, SpanRequest, TaskContext, rerun};
-use crate::blocks::BlockCache;
 use crate::builtin::debug::RecordingOrigin;
 use crate::builtin::paused::Paused;
 use crate::builtin::range::note_unchecked_end;
 use crate::builtin::replay::Span;
 use crate::builtin::{compare, debug, index, observe, paused, record, replay};
-use crate::console::{Console, Watermarks};
+use crate::control::console::{Console, Watermarks};
+use crate::control::gdb_server::{DebugOptions, GdbServer};
 use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
 use crate::error::BackendError;
-use crate::gdb_server::{DebugOptions, GdbServer};
+use crate::files::blocks::BlockCache;
 use anyhow::Result;
 use heddle_inspect::bounds::bounds_before;
 use heddle_inspect::probe::Probe;

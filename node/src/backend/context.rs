@@ -1,8 +1,8 @@
 //! The clients and emulators that are available to a task.
 
 use super::substitute::Trials;
-use crate::blocks::BlockCache;
 use crate::error::Unsupported;
+use crate::files::blocks::BlockCache;
 use crate::qemu::doctor::results::ensure_supported;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::discovery;
@@ -102,7 +102,7 @@ impl TaskContext {
             coordinator,
             coordinator_address,
             symbol_files: vec![],
-            cache: crate::answer_cache::open(),
+            cache: crate::host::answer_cache::open(),
             symbols: SymbolCache::default(),
             trials: Trials::default(),
             emulators: Arc::new(emulators),

@@ -5,11 +5,11 @@
 
 use super::other_release::or_unadaptable;
 use super::{Backend, Comparison, Recording, Rerun, SpanRequest, TaskContext, rerun};
-use crate::console::{Console, Watermarks};
+use crate::control::console::{Console, Watermarks};
+use crate::control::gdb_server::{DebugOptions, GdbServer};
 use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
 use crate::error::{BackendError, Unsupported};
-use crate::gdb_server::{DebugOptions, GdbServer};
 use crate::qemu::compare::{self, Found, Limits, Side};
 use crate::qemu::doctor::SEVERAL_CPUS;
 use crate::qemu::doctor::first_use;

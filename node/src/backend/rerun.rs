@@ -1,11 +1,11 @@
 //! Builds the request to record a stored guest again, with the changes that a [`GuestPlan`] specifies.
 
-use crate::blocks::BlockCache;
 use crate::builtin::network::Netdev;
 use crate::builtin::record::{NamedFile, RecordRequest};
-use crate::chaos;
-use crate::disk_image::DiskImage;
-use crate::input_script::SharedScript;
+use crate::control::chaos;
+use crate::control::input_script::SharedScript;
+use crate::files::blocks::BlockCache;
+use crate::files::disk_image::DiskImage;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::record::{Caller, EarlySockets, NO_SHARED_FOLDERS, Planned, QemuRequest, SourceLocks};
 use anyhow::{Context, Result, ensure};

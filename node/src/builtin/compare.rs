@@ -3,7 +3,7 @@
 
 use crate::builtin::replay::Span;
 use crate::control::Control;
-use crate::replaced_file;
+use crate::files::replaced_file;
 use anyhow::{Context, Result, anyhow, ensure};
 use heddle_link::boxed;
 use heddle_proto::verdict::{Finding, Overrides};

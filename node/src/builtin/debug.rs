@@ -1,10 +1,10 @@
 //! Debugs a recording of the built-in machine through a session that can move to any icount.
 
-use crate::blocks::BlockCache;
 use crate::builtin::gdb::{self, Listener};
 use crate::builtin::replay::Span;
 use crate::control::Control;
-use crate::gdb_server::{DebugOptions, GdbServer, GdbSocket, GdbTarget};
+use crate::control::gdb_server::{DebugOptions, GdbServer, GdbSocket, GdbTarget};
+use crate::files::blocks::BlockCache;
 use anyhow::{Context, Result, anyhow, ensure};
 use heddle_inspect::bounds::usable_snapshots;
 use heddle_inspect::error::QueryError;

@@ -2,8 +2,8 @@
 
 use crate::builtin::execution::{Attempt, replay_confirmed};
 use crate::builtin::replay::Span;
-use crate::console::AbortOnDrop;
 use crate::control::Control;
+use crate::control::console::AbortOnDrop;
 use crate::delivery::snapshots::{SnapshotQueue, WaitingSnapshots};
 use anyhow::{Context, Result, anyhow, ensure};
 use heddle_link::boxed;

@@ -1,14 +1,14 @@
 //! Records a guest on the built-in machine and streams the recording to the cluster.
 
-use crate::blocks::{IMAGE_BYTES_MAX, builtin_snapshot_blocks, put_image};
 use crate::builtin::execution;
 use crate::builtin::network::{Netdev, Network};
-use crate::console::{AbortOnDrop, Console, Cutoff, GuestEnd, Watermarks};
+use crate::control::console::{AbortOnDrop, Console, Cutoff, GuestEnd, Watermarks};
 use crate::delivery::series::{SealedRecording, Series};
 use crate::delivery::writer::{KeepLength, SeriesWriter};
 use crate::delivery::{DeliveryOptions, OutagePolicy, Recorded, store_empty};
-use crate::disk_image::DiskImage;
-use crate::metrics::METRICS;
+use crate::files::blocks::{IMAGE_BYTES_MAX, builtin_snapshot_blocks, put_image};
+use crate::files::disk_image::DiskImage;
+use crate::host::metrics::METRICS;
 use anyhow::{Result, anyhow, bail};
 use bytes::Bytes;
 use heddle_link::boxed;

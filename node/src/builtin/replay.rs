@@ -1,8 +1,8 @@
 //! Fetches and replays a span of a recording of the built-in machine.
 
-use crate::blocks::BlockCache;
 use crate::builtin::execution::{Attempt, build_machine, replay_confirmed};
 use crate::control::{Control, Replayed};
+use crate::files::blocks::BlockCache;
 use anyhow::{Context, Result, anyhow, ensure};
 use heddle_inspect::bounds::with_start_snapshot;
 use heddle_link::boxed;

@@ -3,12 +3,12 @@
 //! The part is added to its own recording if the store reopens that. Otherwise it continues a copy of that recording.
 //! The copy's id follows from the writer's token, so a retry finds the same copy.
 
-use crate::blocks::{BlockCache, ListBlocks, blocks_in, put_missing, referenced_blocks};
 use crate::delivery::destination::is_displacement;
 use crate::delivery::end_file::{self, End};
 use crate::delivery::import::ImportWriter;
 use crate::delivery::outbox::AbandonedOutbox;
 use crate::delivery::rewrite::{compact, events_per_read};
+use crate::files::blocks::{BlockCache, ListBlocks, blocks_in, put_missing, referenced_blocks};
 use anyhow::{Context, Result};
 use heddle_link::boxed;
 use heddle_link::channel::Channel;

@@ -1,6 +1,6 @@
 //! Uploads a recording to the store while the guest runs. The built-in machine and QEMU both use this module.
 
-use crate::console::Watermarks;
+use crate::control::console::Watermarks;
 use crate::delivery::chunker::Chunker;
 use crate::delivery::destination::{Destination, is_displacement, is_outage};
 use crate::delivery::end_file::{self, End};

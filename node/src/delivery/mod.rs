@@ -22,9 +22,9 @@ pub mod writer;
 
 pub use destination::{QUICK_TIMEOUT, is_outage, is_reachable};
 
-use crate::blocks::ListBlocks;
-use crate::console::{Cutoff, GuestEnd};
+use crate::control::console::{Cutoff, GuestEnd};
 use crate::delivery::writer::Truncation;
+use crate::files::blocks::ListBlocks;
 use anyhow::{Context, Result};
 use heddle_proto::{Hash, Manifest, Position, RecordingId};
 use heddle_store::{StoreClient, StoreError};

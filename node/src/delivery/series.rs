@@ -1,7 +1,7 @@
 //! Manages the recordings of one guest. With `--keep-last`, opens new recordings and deletes old ones as the
 //! guest runs.
 
-use crate::console::Watermarks;
+use crate::control::console::Watermarks;
 use crate::delivery::destination::Destination;
 use crate::delivery::live::{Delivered, LiveRecording};
 use crate::delivery::writer::{KeepLength, SeriesRequest, SeriesWriter, Truncation, tail_manifest};

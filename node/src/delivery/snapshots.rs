@@ -1,7 +1,7 @@
 //! Queues a recording's snapshots, and uploads them in order.
 
-use crate::blocks::{BlockCache, ListBlocks, builtin_snapshot_blocks, put_missing, referenced_blocks};
 use crate::delivery::destination::Destination;
+use crate::files::blocks::{BlockCache, ListBlocks, builtin_snapshot_blocks, put_missing, referenced_blocks};
 use anyhow::{Context, Result};
 use heddle_link::boxed;
 use heddle_proto::{Block, Hash, Manifest, Position, RecordingId, SnapshotPlace, v1};

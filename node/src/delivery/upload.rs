@@ -6,7 +6,7 @@
 
 use crate::delivery::chunker::Chunker;
 use crate::delivery::destination::Destination;
-use crate::metrics::METRICS;
+use crate::host::metrics::METRICS;
 use heddle_link::backoff::Backoff;
 use heddle_link::boxed;
 use heddle_proto::v1;

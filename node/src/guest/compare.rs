@@ -10,7 +10,7 @@ use super::original::{Original, replay_console};
 use super::run::{FinishedRun, Runner};
 use super::transcript::Transcript;
 use crate::backend::{JOB, Recording};
-use crate::input_script::COMPARED_BYTES_MAX;
+use crate::control::input_script::COMPARED_BYTES_MAX;
 use anyhow::{Result, bail};
 use heddle_proto::run::{ConsoleComparison, RunDetails, slot_of, slots};
 

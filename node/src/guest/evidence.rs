@@ -10,7 +10,7 @@
 use super::judge::Failure;
 use super::last_line::{is_repeated, last_line, split_at_cue};
 use super::masks::Masks;
-use crate::console::GuestEnd;
+use crate::control::console::GuestEnd;
 use heddle_proto::run::{FailureKind, RunFailure, RunOptions};
 use std::time::Duration;
 

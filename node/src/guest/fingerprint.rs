@@ -2,7 +2,7 @@
 
 use super::supervisor::Supervised;
 use super::transcript::{End, Transcript};
-use crate::console::GuestEnd;
+use crate::control::console::GuestEnd;
 use crate::delivery::Recorded;
 use anyhow::{Context, Result};
 use heddle_link::boxed;

@@ -1,7 +1,7 @@
 //! Decides when a run must end and whether it passed. This module does no I/O, and reads no clock.
 
-use crate::console::{Cutoff, GuestEnd};
-use crate::input_script::TextCounter;
+use crate::control::console::{Cutoff, GuestEnd};
+use crate::control::input_script::TextCounter;
 use heddle_proto::report::{Conclusion, Judgement};
 use heddle_proto::run::{Cue, FAILURES, FailureKind, RunOptions};
 use std::time::Duration;

@@ -3,7 +3,7 @@
 //! A line is given as its text, followed by a line break if the guest finished it.
 
 use super::masks::Masks;
-use crate::input_script::TextCounter;
+use crate::control::input_script::TextCounter;
 use heddle_proto::run::Cue;
 use regex_lite::Regex;
 use std::sync::LazyLock;
@@ -65,7 +65,7 @@ pub fn is_repeated(masks: &Masks, expected: &str, found: &str, prints_more: bool
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::input_script::cue_at_end_of;
+    use crate::control::input_script::cue_at_end_of;
 
     fn repeats(original: &str, rerun: &str) -> bool {
         let expected = last_line(original.as_bytes()).unwrap();

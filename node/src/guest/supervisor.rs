@@ -2,9 +2,9 @@
 //! on a worker node both use it, so they end and fail in the same way.
 
 use super::judge::{Conditions, Ending, Failure, Judge};
-use crate::console::{AbortOnDrop, Console, GuestEnd, Watermarks};
+use crate::control::console::{AbortOnDrop, Console, GuestEnd, Watermarks};
+use crate::control::input_script::{COMPARED_BYTES_MAX, Script, SharedScript};
 use crate::delivery::Recorded;
-use crate::input_script::{COMPARED_BYTES_MAX, Script, SharedScript};
 use heddle_replay_engine::io::InputScript;
 use parking_lot::Mutex;
 use std::sync::Arc;

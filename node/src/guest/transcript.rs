@@ -1,6 +1,6 @@
 //! Summarizes a recorded run: its console output, its input and how it ended.
 
-use crate::input_script::{COMPARED_BYTES_MAX, cue_at_end_of};
+use crate::control::input_script::{COMPARED_BYTES_MAX, cue_at_end_of};
 use crate::qemu::record::TrapLoopDetector;
 use anyhow::{Context, Result};
 use heddle_proto::qemu::SHUTDOWN_CAUSES;

@@ -5,9 +5,9 @@ mod near_snapshot;
 mod session;
 mod threads;
 
-use crate::blocks::BlockCache;
+use crate::control::gdb_server::{DebugOptions, GdbServer, GdbSocket, GdbTarget};
 use crate::error::Inconclusive;
-use crate::gdb_server::{DebugOptions, GdbServer, GdbSocket, GdbTarget};
+use crate::files::blocks::BlockCache;
 use crate::qemu::gdb_link::GdbLink;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::registers::parse_pc;

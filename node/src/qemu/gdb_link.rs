@@ -6,7 +6,7 @@
 //! 0x03                                                  interrupts the guest
 //! ```
 
-use crate::gdb_server::packet;
+use crate::control::gdb_server::packet;
 use anyhow::{Context, Result, bail, ensure};
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;

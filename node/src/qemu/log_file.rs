@@ -1,6 +1,6 @@
 //! Imports log files written by plain QEMU as recordings, and exports recordings as such log files.
 
-use crate::console::Watermarks;
+use crate::control::console::Watermarks;
 use crate::delivery::live::LiveRecording;
 use crate::delivery::{DeliveryOptions, OutagePolicy};
 use crate::qemu::install::builds::recorded_dialect;

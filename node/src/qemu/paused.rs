@@ -2,7 +2,7 @@
 
 mod machine;
 
-use crate::blocks::BlockCache;
+use crate::files::blocks::BlockCache;
 use crate::qemu::debug;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::registers::{parse_pc, parse_registers};

@@ -16,6 +16,7 @@ pub mod stopper;
 pub mod stopwatch;
 
 use crate::error::Inconclusive;
+use crate::host::user_settings;
 use crate::qemu::process::disk_server::{DiskServer, DiskStatus};
 use crate::qemu::process::qmp::Qmp;
 use crate::qemu::process::ring::{Ring, Stage, TapMode, write_tap};
@@ -24,7 +25,6 @@ use crate::qemu::process::scratch::socket_value;
 use crate::qemu::process::stopper::Stopper;
 use crate::qemu::process::stopwatch::{Stopwatch, read_stat};
 use crate::qemu::snapshot::VM_STATE;
-use crate::user_settings;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_qemu::capabilities::SANDBOX;
 use heddle_qemu::command::{chardevs_to_register, has_virtio_serial, hide_own_drives};

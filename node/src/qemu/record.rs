@@ -31,7 +31,7 @@ pub use source_locks::SourceLocks;
 pub use trap_loop::TrapLoopDetector;
 pub use write_back::{PendingWriteBack, WriteBack, WriteBackError};
 
-use crate::console::{AbortOnDrop, Console, Watermarks};
+use crate::control::console::{AbortOnDrop, Console, Watermarks};
 use crate::delivery::series::{SealedRecording, Series};
 use crate::delivery::writer::KeepLength;
 use crate::delivery::{DeliveryOptions, Recorded};

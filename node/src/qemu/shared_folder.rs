@@ -1,7 +1,7 @@
 //! Reads the blocks in which a recording keeps the data of its 9p replies.
 
-use crate::blocks::{BlockCache, blocks_in};
 use crate::delivery::rewrite::events_per_read;
+use crate::files::blocks::{BlockCache, blocks_in};
 use anyhow::{Context, Result, ensure};
 use heddle_proto::{Hash, Manifest, v1};
 use heddle_qemu::command::has_shared_folders;

@@ -5,7 +5,7 @@ mod holds;
 pub mod launch;
 pub(crate) mod power_on;
 
-use crate::blocks::BlockCache;
+use crate::files::blocks::BlockCache;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::discovery;
 use crate::qemu::install::uploaded::imported;
@@ -290,7 +290,7 @@ impl QemuSpan {
                 let recorded = &mut spec.disks[*number];
                 let head = self.blocks.image_start(image).await?;
                 recorded.guest_bytes =
-                    crate::replaced_file::disk_bytes(recorded, &image.name, image.bytes, &head)?;
+                    crate::files::replaced_file::disk_bytes(recorded, &image.name, image.bytes, &head)?;
             }
         }
         if let Some(log) = overrides.log {

@@ -3,8 +3,8 @@
 //! The paths come from debug information, which is untrusted. So only files with the extension of source code are read,
 //! and an imported path never leads out of its recording's directory.
 
-use crate::container::Attachments;
-use crate::xdg::{BaseDir, heddle_dir};
+use crate::host::xdg::{BaseDir, heddle_dir};
+use crate::transfer::container::Attachments;
 use anyhow::{Context, Result};
 use heddle_link::private::private_dir;
 use heddle_proto::RecordingId;

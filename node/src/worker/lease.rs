@@ -7,7 +7,7 @@ use super::task_build::TaskBuild;
 use super::{RETRY_DELAY, Worker, lease_key};
 use crate::control::Control;
 use crate::error::BackendError;
-use crate::metrics::METRICS;
+use crate::host::metrics::METRICS;
 use anyhow::anyhow;
 use heddle_link::backoff::Backoff;
 use heddle_link::{channel, telemetry};

@@ -1,9 +1,9 @@
 //! Tests how much data a node fetches for a replay, and whether it uses its cache, the archive or a replica.
 
-use heddle_node::blocks::BlockCache;
 use heddle_node::control::Control;
-use heddle_node::disk_image::DiskImage;
 use heddle_node::error::Inconclusive;
+use heddle_node::files::blocks::BlockCache;
+use heddle_node::files::disk_image::DiskImage;
 use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_node::qemu::span::QemuSpan;
 use heddle_node::qemu::stepper::Stepper;

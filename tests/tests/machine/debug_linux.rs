@@ -3,8 +3,8 @@
 //! The test finds the expected stops by single-stepping the same recording, so it contains no kernel
 //! addresses. It is skipped if `tests/riscv-guest` has not built the guest.
 
-use heddle_node::blocks::BlockCache;
 use heddle_node::builtin::debug::RecordingOrigin;
+use heddle_node::files::blocks::BlockCache;
 use heddle_proto::Manifest;
 use heddle_replay_engine::debugger::{AccessKind, Session as Replay, Stop, StopPoints, Watchpoint};
 use heddle_replay_engine::machine::hart::Privilege;

@@ -1,9 +1,9 @@
 //! The conformance test of the `Backend` trait: the same checks run against the built-in machine and QEMU.
 
 use heddle_node::backend::{Emulators, Recording, Rerun, SpanRequest, TaskContext};
-use heddle_node::console::{Console, Watermarks};
 use heddle_node::control::Control;
-use heddle_node::gdb_server::DebugOptions;
+use heddle_node::control::console::{Console, Watermarks};
+use heddle_node::control::gdb_server::DebugOptions;
 use heddle_proto::run::GuestPlan;
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{RecordingId, Verdict};

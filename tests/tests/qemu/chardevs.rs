@@ -1,6 +1,6 @@
 //! Tests character devices: bursts of input on each backend, multiplexers, and devices with `chardev=`.
 
-use heddle_node::console::{Console, Watermarks};
+use heddle_node::control::console::{Console, Watermarks};
 use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_node::qemu::record::{QemuRequest, plan, record};
 use heddle_qemu::command::PlanMode;

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use heddle_node::builtin::record::{RecordRequest, record};
-use heddle_node::console::{Console, Watermarks};
-use heddle_node::disk_image::DiskImage;
+use heddle_node::control::console::{Console, Watermarks};
+use heddle_node::files::disk_image::DiskImage;
 use heddle_proto::manifest::{Positions, Sleep};
 use heddle_proto::{AsyncEvent, Body, Event};
 use heddle_replay_engine::io::{self, RecordSink};

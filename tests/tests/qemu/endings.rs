@@ -4,8 +4,8 @@
 //! executes the same instructions for all their values, so a replay with another value differs in nothing else.
 
 use heddle_node::backend::{Emulators, Recording, TaskContext};
-use heddle_node::blocks::put_image;
 use heddle_node::control::Control;
+use heddle_node::files::blocks::put_image;
 use heddle_node::qemu::install::discovery::offered;
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{DivergenceKind, EmulatorSpec, Event, Verdict, v1};

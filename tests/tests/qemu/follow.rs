@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use heddle_node::backend::{Emulators, Recording, TaskContext};
-use heddle_node::container::blocks_of;
 use heddle_node::control::{Control, Replayed};
 use heddle_node::error::Inconclusive;
+use heddle_node::transfer::container::blocks_of;
 use heddle_node::verify::follow;
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{

@@ -32,9 +32,9 @@ const LAYERS: [(&str, &[&[&str]]); 4] = [
         &[
             &["delivery"],
             &["builtin", "qemu"],
-            &["backend", "container"],
-            &["query", "completeness"],
-            &["guest", "archive", "transfer", "recovery", "verify"],
+            &["backend"],
+            &["guest", "transfer", "verify"],
+            &["archive"],
             &["worker"],
         ],
     ),

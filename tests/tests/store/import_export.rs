@@ -2,7 +2,7 @@
 
 use heddle_node::delivery::heartbeat::Heartbeat;
 use heddle_node::delivery::outbox::Outbox;
-use heddle_node::recovery::Recovery;
+use heddle_node::transfer::recovery::Recovery;
 use heddle_proto::{Body, Event, Hash, RecordingId, Role};
 use heddle_tests::{Child, Processes, append, chunks, copy, count, new_id, until};
 

@@ -3,7 +3,7 @@
 use heddle_archive::backup::Backup;
 use heddle_archive::backup::destination::{self, BackupMode};
 use heddle_archive::{Bucket, Catalog};
-use heddle_node::console::Watermarks;
+use heddle_node::control::console::Watermarks;
 use heddle_node::delivery::series::Series;
 use heddle_node::delivery::writer::Truncation;
 use heddle_node::delivery::{DeliveryOptions, OutagePolicy};

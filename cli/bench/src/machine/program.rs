@@ -5,7 +5,7 @@ use crate::cost::Meter;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use heddle_cli::exit::{TIMEOUT, USAGE, coded};
-use heddle_node::input_file;
+use heddle_node::files::input_file;
 use heddle_proto::manifest::MachineSpec;
 use heddle_replay_engine::machine::loader::{self, Images};
 use heddle_replay_engine::machine::{Machine, MachineVersion};

@@ -14,7 +14,7 @@ use heddle_archive::history::History;
 use heddle_archive::names::Name;
 use heddle_archive::owner::Ownership;
 use heddle_archive::{Archive, Bucket, Catalog, Settings, entries, holds, probe};
-use heddle_node::completeness;
+use heddle_node::transfer::completeness;
 use heddle_proto::recovery::{INCOMPLETE, RECOVERY_NOTE, Recovery, Stage};
 use heddle_proto::{Manifest, RecordingId, v1};
 use heddle_store::wire::{SEARCH_MAX, TrashScope};

@@ -18,7 +18,7 @@ use heddle_inspect::programs::{Viewpoint, loaded_files};
 use heddle_inspect::{gdb_symbols, symbols};
 use heddle_link::temporary::Temporary;
 use heddle_node::control::Control;
-use heddle_node::gdb_server::{DebugOptions, GdbTarget};
+use heddle_node::control::gdb_server::{DebugOptions, GdbTarget};
 use heddle_node::transfer::sources;
 use serde::Serialize;
 use std::collections::BTreeMap;

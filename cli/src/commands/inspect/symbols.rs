@@ -7,7 +7,7 @@ use crate::cluster::Cluster;
 use crate::exit::OK;
 use crate::output::{self, plain};
 use anyhow::{Context, Result};
-use heddle_node::symbol_files;
+use heddle_node::files::symbol_files;
 use heddle_proto::query::{Hex, SymbolFile};
 use heddle_proto::{RecordingId, v1};
 use serde::Serialize;

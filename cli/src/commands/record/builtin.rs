@@ -7,8 +7,8 @@ use crate::output::file::write_output_file;
 use anyhow::Result;
 use bytes::Bytes;
 use heddle_node::builtin::record::{BadRequest, NamedFile, RecordRequest};
-use heddle_node::disk_image::DiskImage;
-use heddle_node::input_file::{self, kernel};
+use heddle_node::files::disk_image::DiskImage;
+use heddle_node::files::input_file::{self, kernel};
 use heddle_proto::manifest::{MachineSpec, Positions, Sleep};
 use heddle_replay_engine::guest;
 use heddle_replay_engine::machine::SECTOR;
@@ -227,7 +227,7 @@ fn file_name(path: &Path) -> String {
 mod tests {
     use super::*;
     use crate::exit::exit_code;
-    use heddle_node::disk_image::DISK_BYTES_MAX;
+    use heddle_node::files::disk_image::DISK_BYTES_MAX;
 
     #[test]
     fn drive_must_be_a_raw_image() -> Result<()> {

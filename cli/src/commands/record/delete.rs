@@ -12,7 +12,7 @@ use crate::exit::{CORRUPT, INTERRUPTED, OK, USAGE, coded};
 use crate::process::signals::shutdown_signal;
 use anyhow::Result;
 use heddle_coordinator_client::recordings::Listing;
-use heddle_node::answer_cache;
+use heddle_node::host::answer_cache;
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
 use std::io::IsTerminal;

@@ -10,7 +10,7 @@ use crate::process::signals::shutdown_signal;
 use crate::work::verification::{self, Verification, Verified};
 use anyhow::{Context, Result};
 use heddle_link::private::private_dir;
-use heddle_node::console::Watermarks;
+use heddle_node::control::console::Watermarks;
 use heddle_node::delivery::Recorded;
 use heddle_proto::report::Conclusion;
 use heddle_proto::run::{FailureKind, RunFailure, RunOptions, RunOutcome};
@@ -263,7 +263,8 @@ pub async fn prepare_outbox(cluster: &Cluster, common: &RecordCommon) -> Result<
     }
     let dir =
         std::path::absolute(&dir).with_context(|| format!("cannot resolve the path {}", dir.display()))?;
-    for message in heddle_node::recovery::recover(&cluster.store, &cluster.coordinator, &dir).await {
+    for message in heddle_node::transfer::recovery::recover(&cluster.store, &cluster.coordinator, &dir).await
+    {
         if !common.quiet {
             eprintln!("heddle: {message}");
         }

@@ -11,7 +11,7 @@ use crate::work::batch::{self, WaitOptions};
 use anyhow::Result;
 use heddle_coordinator_client::{Connection, Entry, JobSpec, Recording, Request, Work, batches, submit};
 use heddle_node::backend::JOB;
-use heddle_node::console::Console;
+use heddle_node::control::console::Console;
 use heddle_proto::run::{FailureKind, GuestPlan, Keep, RunDetails, RunOptions, RunPlan, Typed};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{RecordingId, v1};
@@ -39,7 +39,7 @@ pub async fn run(
     format: Format,
 ) -> Result<u8> {
     let files = read_symbol_files(&guest.common().symbols)?;
-    heddle_node::symbol_files::attach(&cluster.store, template, &files).await?;
+    heddle_node::files::symbol_files::attach(&cluster.store, template, &files).await?;
     let template = Recording::from_row(cluster.store.get(template).await?)?;
     let common = guest.common();
     let repeat = &guest.common().repeat;

@@ -15,7 +15,7 @@ use crate::terminal::{exit_on_second_interrupt, read_piped_input};
 use crate::work::series::{self, RunVerification};
 use anyhow::{Context, Result};
 use heddle_coordinator_client::new_job_id;
-use heddle_node::console::{Console, Watermarks};
+use heddle_node::control::console::{Console, Watermarks};
 use heddle_node::delivery::Recorded;
 use heddle_node::guest::{Conditions, Supervised, fingerprint};
 use heddle_proto::RecordingId;

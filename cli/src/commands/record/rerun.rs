@@ -9,7 +9,7 @@ use crate::output::plain;
 use crate::work::batch::{self, WaitOptions};
 use anyhow::Result;
 use heddle_coordinator_client::{Entry, JobSpec, Work};
-use heddle_node::replacement::ReplacementFile;
+use heddle_node::files::replacement::ReplacementFile;
 use heddle_proto::manifest::Image;
 use heddle_proto::run::{GuestPlan, Keep, RunOptions, RunPlan, Typed, slot_of, slots};
 use heddle_store::StoreClient;

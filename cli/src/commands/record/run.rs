@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use heddle_node::builtin::execution::build_machine;
 use heddle_node::builtin::record::BadRequest;
-use heddle_node::input_file;
+use heddle_node::files::input_file;
 use heddle_proto::manifest::{MachineSpec, Sleep};
 use heddle_proto::verdict::on_hart;
 use heddle_replay_engine::machine::loader::{self, Images, LoadError};

@@ -5,9 +5,9 @@ use crate::exit::{INCOMPATIBLE, OK, USAGE, coded};
 use crate::output::counted;
 use crate::stand_in::script::{Script, Settings};
 use anyhow::{Context, Result};
+use heddle_node::host::user_settings::with_user_umask;
 use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_node::qemu::install::discovery::{self, installed_qemus};
-use heddle_node::user_settings::with_user_umask;
 
 /// Writes stand-ins that record with these settings.
 pub fn run(command: &Shim, settings: &Settings) -> Result<u8> {

@@ -7,7 +7,7 @@
 mod riscv;
 mod target;
 
-use crate::gdb_server::{ProgressNotes, packet};
+use crate::control::gdb_server::{ProgressNotes, packet};
 use anyhow::{Context, Result, bail};
 use gdbstub::conn::{Connection, ConnectionExt};
 use gdbstub::stub::run_blocking::{BlockingEventLoop, Event, WaitForStopReasonError};

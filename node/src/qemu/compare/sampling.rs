@@ -8,6 +8,7 @@
 
 use super::traces::{EXIT, Executed, STALL, STATE};
 use super::{BLOCK_INSTRUCTIONS_MAX, Side};
+use crate::files::replaced_file;
 use crate::qemu::disassembly;
 use crate::qemu::registers::{diff_registers, linear_pc, without_resume_flag};
 use crate::qemu::saved_fields::take_unshared_fields;
@@ -16,7 +17,6 @@ use crate::qemu::snapshot::difference::{Difference, difference, page_hashes, sha
 use crate::qemu::span::{Overlay, QemuSpan};
 use crate::qemu::stepper::{Reached, Stepper};
 use crate::qemu::timeline::printed_bytes;
-use crate::replaced_file;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use heddle_proto::Hash;
 use heddle_proto::qemu::is_other_release;

@@ -15,7 +15,7 @@
 use super::clusters::Clusters;
 use super::threads::{Resumed, cpu_of, in_any_process, stopped_cpu, with_cpu, without_processes};
 use super::{POLL, Replay, Replays, near_snapshot};
-use crate::gdb_server::ProgressNotes;
+use crate::control::gdb_server::ProgressNotes;
 use crate::qemu::gdb_link::{GdbLink, Message};
 use crate::qemu::registers::parse_pc;
 use crate::qemu::stepper::{Reached, Stalled};

@@ -1,9 +1,9 @@
 //! Records a self-test guest in memory, and replays it.
 
-use crate::blocks::BlockCache;
 use crate::control::Control;
-use crate::disk_image::DiskImage;
 use crate::error::Inconclusive;
+use crate::files::blocks::BlockCache;
+use crate::files::disk_image::DiskImage;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::device_log::with_mark_for;
 use crate::qemu::process::event_reader::EventReader;

@@ -2,9 +2,9 @@
 
 use super::Check;
 use crate::error::Unsupported;
+use crate::host::xdg::{BaseDir, heddle_dir};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::cache;
-use crate::xdg::{BaseDir, heddle_dir};
 use anyhow::{Context, Result};
 use heddle_qemu::capabilities::Quirk;
 use std::path::PathBuf;

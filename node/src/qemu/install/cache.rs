@@ -4,8 +4,8 @@
 //! a later command can find a QEMU that is not on the `PATH`. If the directory cannot be written, each process
 //! probes for itself.
 
+use crate::host::xdg::{BaseDir, heddle_dir};
 use crate::qemu::install::builds::QemuBuild;
-use crate::xdg::{BaseDir, heddle_dir};
 use heddle_proto::Hash;
 use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};

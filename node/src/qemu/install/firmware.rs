@@ -8,7 +8,7 @@ mod trial;
 
 pub use trial::MachineError;
 
-use crate::input_file;
+use crate::files::input_file;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::search::probe_command;
 use crate::qemu::process::scratch::Scratch;

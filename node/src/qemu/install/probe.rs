@@ -1,10 +1,10 @@
 //! Runs a QEMU program to learn its version, its executable, its firmware, its machine types and its options.
 
+use crate::host::xdg;
 use crate::qemu::install::builds::{QemuBuild, arch_in_name};
 use crate::qemu::install::search::{self, is_elf, is_stand_in_answer, probe_command};
 use crate::qemu::install::{cache, firmware, questions};
 use crate::qemu::process::ring::{Ring, TapMode, write_tap};
-use crate::xdg;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_proto::Hash;
 use heddle_qemu::capabilities::{Capabilities, UNKNOWN_ARCH};

@@ -14,8 +14,8 @@
 pub mod imported;
 mod plugins;
 
-use crate::blocks::{BlockCache, put_image};
 use crate::delivery::store_empty;
+use crate::files::blocks::{BlockCache, put_image};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::modules;
 use crate::qemu::install::probe::loaded_by;

@@ -1,8 +1,8 @@
 //! Answers the reads of a replaying QEMU's disk images, which the tap passes on (see `tap/disks.rs`).
 
 use super::ring::disks::{DISK_BLOCK_BYTES, DISK_REPLIES, DISK_REQUESTS, DiskRequest};
-use crate::disk_image::DiskImage;
 use crate::error::Inconclusive;
+use crate::files::disk_image::DiskImage;
 use anyhow::{Context, Result, ensure};
 use heddle_replay_engine::machine::ReadImage;
 use rustix::fs::{CWD, FileType, Mode, mknodat};

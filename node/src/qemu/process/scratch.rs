@@ -10,8 +10,8 @@
 //! The *commit layer* receives the writes that the monitor command `commit` moves out of the overlay, so that QEMU never
 //! writes to the user's image.
 
-use crate::disk_image::DiskImage;
 use crate::error::Inconclusive;
+use crate::files::disk_image::DiskImage;
 use crate::qemu::process::disk_server::DiskServer;
 use crate::qemu::process::option_value;
 use crate::qemu::snapshot::qcow2::{NewSnapshot, Qcow2};

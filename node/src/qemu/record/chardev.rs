@@ -16,11 +16,11 @@ mod mux;
 
 pub use early::EarlySockets;
 
+use crate::host::user_settings::with_user_umask;
 use crate::qemu::process::Process;
 use crate::qemu::process::device_log::NO_FUNCTIONS;
 use crate::qemu::record::driver::NO_STOP;
 use crate::qemu::record::input::{InputProgress, Pacer};
-use crate::user_settings::with_user_umask;
 use anyhow::{Context, Result};
 use ending::Ending;
 use heddle_qemu::command::{

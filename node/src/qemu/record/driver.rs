@@ -4,9 +4,9 @@
 //! sends them to the outbox. Ring space is released only after the events are in the outbox's file, so that a
 //! crash cannot lose them.
 
-use crate::console::{Cutoff, GuestEnd, Watermarks};
+use crate::control::console::{Cutoff, GuestEnd, Watermarks};
 use crate::delivery::writer::{SeriesWriter, Truncation};
-use crate::metrics::METRICS;
+use crate::host::metrics::METRICS;
 use crate::qemu::process::event_reader::EventReader;
 use crate::qemu::process::qmp::{Qmp, STOP_TIMEOUT};
 use crate::qemu::process::ring::Stage;

@@ -1,7 +1,7 @@
 //! Works out how a QEMU guest ended. QEMU's exit code does not show that, because it is 0 after a panic, a reset or a signal
 //! too.
 
-use crate::console::GuestEnd;
+use crate::control::console::GuestEnd;
 use crate::qemu::process::exit_code;
 use heddle_proto::qemu::SHUTDOWN_CAUSES;
 use heddle_proto::{Body, CheckpointKind, Event, QemuEvent, Role};

@@ -1,8 +1,8 @@
 //! Converts each disk into one self-contained image before recording. This applies to disks with backing
 //! files, host directories (`fat:`), and disks that start from an internal snapshot. Read-only flash images become raw files.
 
-use crate::disk_image::FileVersion;
-use crate::input_file;
+use crate::files::disk_image::FileVersion;
+use crate::files::input_file;
 use crate::qemu::record::image_format::{ensure_raw_or_qcow2, read_start};
 use crate::qemu::record::initial_state::snapshot_id;
 use crate::qemu::record::source_locks::SourceLocks;

@@ -1,6 +1,6 @@
 //! Loads the saved VM state that `-loadvm` or `-incoming` specifies as the guest's starting point.
 
-use crate::input_file;
+use crate::files::input_file;
 use crate::qemu::snapshot::qcow2::Qcow2;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_qemu::command::{Disk, Plan, PlanMode, Refusals, Refused, StateSource};

@@ -1,9 +1,9 @@
 //! Stores the files of a QEMU guest, and builds the manifest of its recording.
 
-use crate::blocks::put_image;
 use crate::delivery::store_empty;
-use crate::disk_image::DiskImage;
-use crate::input_file;
+use crate::files::blocks::put_image;
+use crate::files::disk_image::DiskImage;
+use crate::files::input_file;
 use crate::qemu::install::firmware;
 use crate::qemu::install::wrapper::with_wrapper_mark;
 use crate::qemu::process::device_log::with_mark_for;

@@ -1,6 +1,6 @@
 //! The ways in which the run of a recording QEMU can end.
 
-use crate::console::{Cutoff, GuestEnd};
+use crate::control::console::{Cutoff, GuestEnd};
 use heddle_proto::{Hash, Position};
 use std::process::ExitStatus;
 

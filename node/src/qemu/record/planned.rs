@@ -1,7 +1,7 @@
 //! Checks a QEMU command line and the files that it names, before the guest runs or anything is stored.
 
 use crate::error::Unsupported;
-use crate::input_file;
+use crate::files::input_file;
 use crate::qemu::doctor::SEVERAL_CPUS;
 use crate::qemu::doctor::first_use::{admit, ensure_works};
 use crate::qemu::doctor::results::ensure_supported;

@@ -4,9 +4,9 @@
 //! them meanwhile, which bounds the memory, blocks a guest that reads too fast, and preserves them if the node crashes.
 //! A reply that keeps its data is just as valid, so recovery and a failed upload simply leave the data in the log.
 
-use crate::blocks::put_missing;
 use crate::delivery::is_reachable;
 use crate::delivery::writer::SeriesWriter;
+use crate::files::blocks::put_missing;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use heddle_proto::{Body, Event, Hash, RecordingId};

@@ -1,7 +1,7 @@
 //! Reads from the last events of a log how its guest ended, and extends a span through that ending.
 
 use super::{QemuSpan, read_events};
-use crate::blocks::BlockCache;
+use crate::files::blocks::BlockCache;
 use crate::qemu::snapshot::read_root;
 use crate::qemu::target::has_quirk;
 use crate::qemu::target::is_cortex_m;

@@ -1,9 +1,9 @@
 //! The coordinator computes the findings of a batch, whether or not a client waits for it.
 
 use super::{countdown, lines, recorded};
-use heddle_node::blocks::BlockCache;
 use heddle_node::builtin::replay::{Span, replay};
 use heddle_node::control::Control;
+use heddle_node::files::blocks::BlockCache;
 use heddle_proto::finding::{Finding, ReplayOptions};
 use heddle_proto::wire::{BatchState, JobKind, JobState};
 use heddle_proto::{RecordingId, v1};

@@ -7,7 +7,7 @@ use crate::exit::{USAGE, coded};
 use crate::output::{self, plain};
 use anyhow::Result;
 use heddle_coordinator_client::recordings::Listing;
-use heddle_node::replacement::ReplacementFile;
+use heddle_node::files::replacement::ReplacementFile;
 use heddle_proto::run::{Slot, slot_of, slots};
 use heddle_proto::verdict::Overrides;
 use heddle_proto::{Hash, Manifest, v1};

@@ -5,11 +5,11 @@
 //! uploaded emulator.
 
 use super::{check_namespaces, extract, launcher, pack_executable, stored_copies, without_redundant};
-use crate::blocks::BlockCache;
 use crate::error::Unsupported;
+use crate::files::blocks::BlockCache;
+use crate::host::xdg::{BaseDir, heddle_dir};
 use crate::qemu::install::builds::{PREFIX, QemuBuild};
 use crate::qemu::install::{cache, discovery};
-use crate::xdg::{BaseDir, heddle_dir};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use heddle_link::private::private_dir;

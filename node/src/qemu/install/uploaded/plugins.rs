@@ -2,9 +2,9 @@
 //! uploaded emulator.
 
 use super::{EMULATOR, UploadedEmulators, pack_executable, remember, stored_copies, unpack};
-use crate::blocks::{BlockCache, put_image};
 use crate::delivery::store_empty;
 use crate::error::Unsupported;
+use crate::files::blocks::{BlockCache, put_image};
 use crate::qemu::install::builds::QemuBuild;
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;

@@ -4,7 +4,7 @@
 //! last instead, because a client that has connected would be lost if the guest then had to run on plain QEMU.
 
 use super::host::Host;
-use crate::user_settings::with_user_umask;
+use crate::host::user_settings::with_user_umask;
 use heddle_qemu::command::{Backend, Channel, Socket};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;

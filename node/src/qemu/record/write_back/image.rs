@@ -1,6 +1,6 @@
 //! Locks and updates one of the user's images.
 
-use crate::disk_image::FileVersion;
+use crate::files::disk_image::FileVersion;
 use crate::qemu::record::flatten::source_version;
 use crate::qemu::record::image_format::read_start;
 use crate::qemu::record::initial_state::snapshot_id;

@@ -4,7 +4,7 @@
 //! contains the bytes that its guest ran.
 
 use super::{BadFile, file_error};
-use crate::blocks::IMAGE_BYTES_MAX;
+use crate::files::blocks::IMAGE_BYTES_MAX;
 use bytes::Bytes;
 use std::io::Read;
 use std::path::Path;

@@ -1,6 +1,6 @@
 //! Describes the files that a hunt puts in place of the recorded ones.
 
-use crate::disk_image::DiskImage;
+use crate::files::disk_image::DiskImage;
 use anyhow::{Context, Result};
 use heddle_proto::qemu::QemuDisk;
 use heddle_proto::verdict::Finding;

@@ -1,6 +1,6 @@
 //! Finds the user's cache of answers, which all of that user's processes share.
 
-use crate::xdg::{BaseDir, heddle_dir};
+use crate::host::xdg::{BaseDir, heddle_dir};
 use heddle_inspect::cache::Cache;
 use heddle_proto::RecordingId;
 use heddle_proto::units::parse_size;

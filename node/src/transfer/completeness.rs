@@ -3,8 +3,8 @@
 //! A recording's row and log are in one shard, so they agree. Its blocks are spread over all shards, and the survivor
 //! may have been further behind in some of them.
 
-use crate::container::blocks_of;
 use crate::qemu::shared_folder::blocks_in_log;
+use crate::transfer::container::blocks_of;
 use anyhow::Result;
 use heddle_archive::Archive;
 use heddle_archive::format::is_current;

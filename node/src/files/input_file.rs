@@ -2,7 +2,7 @@
 
 pub mod kernel;
 
-use crate::blocks::IMAGE_BYTES_MAX;
+use crate::files::blocks::IMAGE_BYTES_MAX;
 use std::fs::{File, Metadata};
 use std::io::Read;
 use std::os::unix::fs::FileTypeExt;

@@ -20,7 +20,7 @@
 //! Before returning any data, the reader verifies every hash, the chunk chain, the totals in the summary, and
 //! that every referenced block is present.
 
-use crate::blocks::{ListBlocks, blocks_in, builtin_snapshot_blocks, image_blocks, referenced_blocks};
+use crate::files::blocks::{ListBlocks, blocks_in, builtin_snapshot_blocks, image_blocks, referenced_blocks};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use heddle_proto::compress::{compress, decompress};

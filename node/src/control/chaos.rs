@@ -1,7 +1,7 @@
 //! Derives the timing of a run's input, and the speed of a QEMU guest, from the seed of chaos scheduling. The built-in
 //! machine schedules its own harts, interrupts and I/O, and the tap varies QEMU's interrupts and CPUs.
 
-use crate::input_script::Script;
+use crate::control::input_script::Script;
 use heddle_qemu::command::Plan;
 
 /// The longest delay of an input is 2 to this power, in instructions.

@@ -11,11 +11,11 @@ mod description_cache;
 mod recorded;
 mod stored;
 
-pub use crate::blocks::DISK_BYTES_MAX;
+pub use crate::files::blocks::DISK_BYTES_MAX;
 pub use copies::remove_copies;
 
-use crate::blocks::{IMAGE_BLOCK_BYTES, put_missing};
-use crate::input_file::{self, BadFile, file_error};
+use crate::files::blocks::{IMAGE_BLOCK_BYTES, put_missing};
+use crate::files::input_file::{self, BadFile, file_error};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use description::{Description, ZEROS, block_bytes, is_zero};

@@ -1,14 +1,14 @@
 //! Uploads what recorders have left on disk after a crash or an outage: outboxes, QEMU's ring buffers, and postponed
 //! changes.
 
-use crate::blocks::builtin_snapshot_blocks;
-use crate::container::snapshot_lister;
 use crate::delivery::change::{self, Change};
 use crate::delivery::chunker::CHUNK_BYTES_MAX;
 use crate::delivery::heartbeat::Heartbeat;
 use crate::delivery::is_outage;
 use crate::delivery::leftover::{Leftover, set_aside};
 use crate::delivery::outbox::{lock_abandoned, read_abandoned, read_header};
+use crate::files::blocks::builtin_snapshot_blocks;
+use crate::transfer::container::snapshot_lister;
 use anyhow::Result;
 use heddle_link::boxed;
 use heddle_link::channel::Channel;

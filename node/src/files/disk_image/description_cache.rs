@@ -8,7 +8,7 @@
 //! is used. An entry that is damaged or outdated is ignored.
 
 use super::description::Description;
-use crate::xdg::{BaseDir, heddle_dir};
+use crate::host::xdg::{BaseDir, heddle_dir};
 use anyhow::Result;
 use heddle_link::private::private_dir;
 use heddle_proto::Hash;

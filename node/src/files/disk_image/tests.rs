@@ -1,8 +1,8 @@
 //! Tests the descriptions of disk images, their cache, and the comparison of images.
 
 use super::*;
-use crate::blocks::{IMAGE_BYTES_MAX, file_blocks};
-use crate::replaced_file;
+use crate::files::blocks::{IMAGE_BYTES_MAX, file_blocks};
+use crate::files::replaced_file;
 use std::collections::HashMap;
 use tempfile::NamedTempFile;
 

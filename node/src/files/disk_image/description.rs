@@ -1,11 +1,11 @@
 //! The description of a disk image, from which its tree of blocks can be built without reading the image.
 //!
-//! The tree is the one that [`crate::blocks`] builds for any file. A hole is an ordinary block of zeros, so
+//! The tree is the one that [`crate::files::blocks`] builds for any file. A hole is an ordinary block of zeros, so
 //! all holes share one block, and all index blocks that list only holes are equal too.
 
 use super::{BLOCK, DiskImage};
-use crate::blocks::{IMAGE_BLOCK_BYTES, IMAGE_BYTES_MAX, INDEX_HASHES};
-use crate::input_file::BadFile;
+use crate::files::blocks::{IMAGE_BLOCK_BYTES, IMAGE_BYTES_MAX, INDEX_HASHES};
+use crate::files::input_file::BadFile;
 use anyhow::Result;
 use bytes::Bytes;
 use heddle_proto::Hash;

@@ -2,7 +2,7 @@
 
 use super::description::{ZERO_BLOCK, ZERO_INDEX, ZEROS, block_bytes};
 use super::{BATCH_BLOCKS, BLOCK, DiskImage, Source};
-use crate::blocks::{BlockCache, INDEX_HASHES, index_entries, top_entries};
+use crate::files::blocks::{BlockCache, INDEX_HASHES, index_entries, top_entries};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use heddle_proto::Hash;

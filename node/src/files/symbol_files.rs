@@ -2,7 +2,7 @@
 //!
 //! A recording owns the blocks of its symbol files, and lists the files in a label.
 
-use crate::blocks::{BlockCache, put_image};
+use crate::files::blocks::{BlockCache, put_image};
 use anyhow::{Context, Result, ensure};
 use heddle_inspect::symbol_file::{LocalSymbolFile, attached};
 use heddle_proto::query::SymbolFile;

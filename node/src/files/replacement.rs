@@ -1,8 +1,8 @@
 //! A file that the user supplies in place of a recorded one.
 
-use crate::blocks::put_image;
-use crate::disk_image::DiskImage;
-use crate::input_file::{kernel, read};
+use crate::files::blocks::put_image;
+use crate::files::disk_image::DiskImage;
+use crate::files::input_file::{kernel, read};
 use anyhow::Result;
 use bytes::Bytes;
 use heddle_proto::manifest::Image;

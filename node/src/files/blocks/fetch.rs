@@ -4,7 +4,7 @@
 
 use super::DiskCache;
 use super::archive_reader::{ArchiveReader, Evicted};
-use crate::metrics::METRICS;
+use crate::host::metrics::METRICS;
 use anyhow::Result;
 use bytes::Bytes;
 use heddle_archive::Catalog;

@@ -1,7 +1,7 @@
 //! Stores guest files (images) as content-addressed blocks, and reads blocks through a cache.
 //!
 //! An image is a tree of three levels: a top index lists the hashes of index blocks, which list the hashes of
-//! the data blocks. The functions here hold a whole file in memory; [`crate::disk_image`] streams disks.
+//! the data blocks. The functions here hold a whole file in memory; [`crate::files::disk_image`] streams disks.
 
 mod archive_reader;
 mod cache;

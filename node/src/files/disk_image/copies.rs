@@ -5,7 +5,7 @@
 
 use super::description::{ZERO_BLOCK, ZERO_INDEX, block_bytes, is_zero};
 use super::{BATCH_BLOCKS, BLOCK, DiskImage, ImageFile, Source};
-use crate::blocks::{BlockCache, INDEX_HASHES, index_entries, top_entries};
+use crate::files::blocks::{BlockCache, INDEX_HASHES, index_entries, top_entries};
 use anyhow::{Context, Result, ensure};
 use futures_util::TryStreamExt;
 use heddle_link::boxed;
