@@ -3,6 +3,8 @@
 pub mod backup;
 pub(crate) mod maintenance;
 pub mod restore;
+pub mod restore_all;
+pub mod takeover;
 
 use crate::backend::TaskContext;
 use crate::files::blocks::BlockCache;

@@ -10,88 +10,48 @@ use crate::catalog::views::recording_view;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, UNEXPECTED, USAGE, coded};
 use crate::output::progress::Progress;
-use crate::output::{self, counted, plain};
-use anyhow::{Context, Result};
+use crate::output::{self, counted};
+use anyhow::Result;
 use heddle_archive::deletion_log::DeletionLog;
-use heddle_archive::format::{Entry, ManifestSummary, is_incomplete, labels_of};
-use heddle_archive::history::History;
-use heddle_archive::names::{EntryName, OWNERS, new_owner};
+use heddle_archive::format::labels_of;
+use heddle_archive::names::{EntryName, OWNERS};
 use heddle_archive::objects::Objects;
-use heddle_archive::owner::{self, Ownership};
-use heddle_archive::quota::measure;
-use heddle_archive::settings::NOTE;
-use heddle_archive::verify::verify;
-use heddle_archive::{Archive, Bucket, Settings, entries, location, results, sweep};
+use heddle_archive::{Bucket, entries, results};
 use heddle_link::clock::unix_ms;
-use heddle_node::archive::restore::{adopt, copy};
+use heddle_node::archive::restore::copy;
+use heddle_node::archive::restore_all::{Counts, EntryResult, restore_each};
+use heddle_node::archive::takeover::{self, Claim};
 use heddle_proto::archive::DAMAGED_NOTES;
 use heddle_proto::selector::Selector;
 use heddle_proto::trash::is_in_trash;
 use heddle_proto::view::{RestoreView, View};
 use heddle_proto::{RecordingId, v1};
-use heddle_store::wire::TrashScope;
-use std::collections::HashMap;
 
-/// The outcome of restoring one recording.
-enum EntryResult {
-    Restored,
-    /// The recording was in the trash, and has been restored to the trash.
-    Trashed,
-    /// The cluster already has the recording.
-    Present,
-    /// The recording was skipped because a user or a rule deleted it.
-    Deleted,
+fn summary(counts: &Counts, url: &str) -> String {
+    let all = counted(counts.restored + counts.failed, "recording");
+    let mut text = format!("restored {} of {all} from {url}", counts.restored);
+    if counts.trashed > 0 {
+        text += &format!(", {} of them to the trash (see `heddle get recordings --deleted`)", counts.trashed);
+    }
+    if counts.present > 0 {
+        text += &format!("; skipped {} that the cluster already has, without checking them", counts.present);
+    }
+    if counts.deleted > 0 {
+        text += &format!("; skipped {} that a user or a rule deleted", counts.deleted);
+    }
+    text
 }
 
-/// The number of recordings with each outcome.
-#[derive(Default)]
-struct Counts {
-    restored: u64,
-    /// The number of restored recordings that are in the trash.
-    trashed: u64,
-    present: u64,
-    deleted: u64,
-    failed: u64,
-    /// Whether labels, results or findings may have been lost.
-    is_incomplete: bool,
+fn exit_code(counts: &Counts) -> u8 {
+    if counts.failed == 0 && !counts.is_incomplete { OK } else { UNEXPECTED }
 }
 
-impl Counts {
-    fn add(&mut self, name: &str, outcome: Result<EntryResult>) {
-        match outcome {
-            Ok(EntryResult::Restored) => self.restored += 1,
-            Ok(EntryResult::Trashed) => {
-                self.restored += 1;
-                self.trashed += 1;
-            }
-            Ok(EntryResult::Present) => self.present += 1,
-            Ok(EntryResult::Deleted) => self.deleted += 1,
-            Err(error) => {
-                self.failed += 1;
-                output::eprint_line(format_args!("heddle: {name} is not restored: {error:#}"));
-            }
-        }
-    }
-
-    fn summary(&self, url: &str) -> String {
-        let all = counted(self.restored + self.failed, "recording");
-        let mut text = format!("restored {} of {all} from {url}", self.restored);
-        if self.trashed > 0 {
-            text +=
-                &format!(", {} of them to the trash (see `heddle get recordings --deleted`)", self.trashed);
-        }
-        if self.present > 0 {
-            text +=
-                &format!("; skipped {} that the cluster already has, without checking them", self.present);
-        }
-        if self.deleted > 0 {
-            text += &format!("; skipped {} that a user or a rule deleted", self.deleted);
-        }
-        text
-    }
-
-    fn exit_code(&self) -> u8 {
-        if self.failed == 0 && !self.is_incomplete { OK } else { UNEXPECTED }
+/// Returns the function that shows the progress of a restore until it is dropped.
+fn progress() -> impl FnMut(u64, u64) {
+    let mut shown = None;
+    move |done, total| {
+        let progress = shown.get_or_insert_with(|| Progress::new("restoring", total));
+        progress.update(done, &format!("{done} of {total}{}", progress.time_left(done)));
     }
 }
 
@@ -116,86 +76,25 @@ async fn open_source(url: &str) -> Result<Bucket> {
 /// Running it again resumes an interrupted restore.
 pub async fn take_over(cluster: &Cluster, url: &str, takes_back: bool) -> Result<u8> {
     let catalog = &cluster.catalog();
-    let archive = claim(cluster, url, takes_back).await?;
-    let has_notes = results::update_archive(catalog, &archive, warn).await?;
-
-    // Maps each recording in the store to the generation of its archive entry, or to `None` if it is not
-    // archived or must be restored again.
-    let mut known = HashMap::new();
-    let mut pages = catalog.store.pages_by_id(Default::default(), TrashScope::Included);
-    while let Some(rows) = pages.next_page().await? {
-        for row in rows {
-            known.insert(
-                RecordingId::from_slice(&row.recording)?,
-                row.archived.filter(|_| !is_incomplete(&row.manifest)).map(|archived| archived.generation),
+    let archive = match takeover::claim(catalog, open_source(url).await?, url, takes_back).await? {
+        Claim::Kept(archive) => archive,
+        Claim::Taken(archive) => {
+            eprintln!(
+                "this cluster now owns the archive at {url}; its previous owner can no longer change it"
             );
+            archive
         }
-    }
-    let mut names = entries::newest(&archive.bucket).await?;
-    let log = DeletionLog::read(&archive.bucket).await?;
-    let mut without_entry = known.clone();
-    names.retain(|name| {
-        without_entry.remove(&name.recording);
-        name.owner != archive.settings.owner || known.get(&name.recording) != Some(&Some(name.generation))
-    });
-    let objects = Objects::new(archive.bucket.clone());
-    let mut counts = restore_each(&archive.bucket, &names, async |history, name, entry| {
-        if !known.contains_key(&name.recording) && sweep::is_deleted(catalog, &archive, &log, history).await?
-        {
-            return Ok(EntryResult::Deleted);
-        }
-        adopt(catalog, &archive, &objects, history, entry).await?;
-        Ok(if trash::contains(&cluster.store, name.recording).await? {
-            EntryResult::Trashed
-        } else {
-            EntryResult::Restored
-        })
-    })
-    .await;
-    counts.is_incomplete |= !has_notes;
-    // The store lists these recordings as archived, but the archive has no entries for them. Either another
-    // cluster deleted the entries while it owned the archive, or this cluster deleted them and was then
-    // rolled back.
-    let backups = catalog.reachable_backups().await?;
-    for (id, _) in without_entry.into_iter().filter(|(_, generation)| generation.is_some()) {
-        counts.add(&id.short(), verify(catalog, &archive, &backups, id).await.map(|_| EntryResult::Restored));
-    }
-    measure(catalog, &archive).await?;
-    eprintln!("{}", counts.summary(url));
-    Ok(counts.exit_code())
-}
-
-/// Opens the archive at `url`, and takes ownership of it if necessary.
-async fn claim(cluster: &Cluster, url: &str, takes_back: bool) -> Result<Archive> {
-    let catalog = cluster.catalog();
-    let bucket = open_source(url).await?;
-    let settings = match catalog.settings().await? {
-        None => Settings { url: url.into(), owner: new_owner(), ..Settings::default() },
-        Some(settings) if location::is_same(&settings.url, url) => {
-            let mut archive = Archive { bucket: bucket.clone(), settings };
-            if !takes_back || archive.ownership().await? != Ownership::Fenced {
-                archive.ensure_ours().await?;
-                // A cluster that was rolled back may have forgotten its latest ownership epoch, so read the
-                // epoch from the archive.
-                let epoch = owner::newest(&bucket).await?.map_or(0, |owner| owner.epoch);
-                archive.settings.epoch = archive.settings.epoch.max(epoch);
-                return catalog.set_note(NOTE, &archive.settings).await.map(|()| archive);
-            }
-            archive.settings
-        }
-        Some(settings) => {
+        Claim::Refused(own) => {
             let text = format!(
-                "this cluster's archive is at {}. If {url} is a copy of that archive, run `heddle archive set {url}`; to copy \
-                 recordings from {url}, run `heddle restore {url}`",
-                settings.url
+                "this cluster's archive is at {own}. If {url} is a copy of that archive, run `heddle archive set {url}`; to copy \
+                 recordings from {url}, run `heddle restore {url}`"
             );
             return Err(coded(USAGE, text));
         }
     };
-    let archive = Archive { bucket, settings }.claim().await?;
-    catalog.set_note(NOTE, &archive.settings).await?;
-    eprintln!("this cluster now owns the archive at {url}; its previous owner can no longer change it");
-    Ok(archive)
+    let counts = takeover::restore(catalog, &archive, warn, progress()).await?;
+    eprintln!("{}", summary(&counts, url));
+    Ok(exit_code(&counts))
 }
 
 /// Copies recordings from the backup or archive at `url` into the cluster, and prints a summary.
@@ -210,7 +109,7 @@ pub async fn copy_from(cluster: &Cluster, url: &str, command: &Restore, format: 
     }
     let objects = Objects::new(bucket.clone());
     let log = DeletionLog::read(&bucket).await?;
-    let mut counts = restore_each(&bucket, &names, async |history, name, entry| {
+    let mut counts = restore_each(&bucket, &names, warn, progress(), async |history, name, entry| {
         if !command.include_deleted && log.has_entry(name, entry.archived_unix_ms) {
             return Ok(EntryResult::Deleted);
         }
@@ -239,9 +138,9 @@ pub async fn copy_from(cluster: &Cluster, url: &str, command: &Restore, format: 
                 RestoreView { recordings: restored + present, already_present: present, deleted, failed };
             output::value(format, &view)?;
         }
-        _ => output::line(counts.summary(url))?,
+        _ => output::line(summary(&counts, url))?,
     }
-    Ok(counts.exit_code())
+    Ok(exit_code(&counts))
 }
 
 /// Returns the entries that match `selector`. If a QEMU recording matches, the entries of all stored
@@ -282,52 +181,4 @@ async fn select(bucket: &Bucket, names: Vec<EntryName>, selector: &Selector) -> 
     }
     selected.extend(emulators.into_iter().filter(|_| needs_emulators));
     Ok(selected)
-}
-
-/// Calls `restore` for each recording in `names`. The arguments are the history of the recording's archive
-/// entries, the name of its current entry, and that entry.
-async fn restore_each(
-    bucket: &Bucket,
-    names: &[EntryName],
-    mut restore: impl AsyncFnMut(&History, &EntryName, &Entry) -> Result<EntryResult>,
-) -> Counts {
-    let total = names.len() as u64;
-    let mut counts = Counts::default();
-    let mut failures = vec![];
-    let mut is_incomplete = false;
-    // Returns a description of the recording for messages, and the outcome.
-    let mut restore = async |id: RecordingId| {
-        let mut description = id.short();
-        let outcome = async {
-            let history = History::read(bucket, id).await?;
-            let damage = history.damage().unwrap_or("its entry is missing");
-            let (name, entry) = history.current().with_context(|| damage.to_string())?;
-            description = format!("{} ({description})", plain(&ManifestSummary::from_manifest(entry.manifest.as_bytes()).name));
-            let outcome = restore(&history, name, entry).await?;
-            if history.damage().is_some() && matches!(outcome, EntryResult::Restored | EntryResult::Trashed) {
-                is_incomplete = true;
-                output::eprint_line(format_args!("heddle: {description} was restored from an older entry (an earlier version of its metadata), so check its labels and legal hold: {damage}"));
-            }
-            anyhow::Ok(outcome)
-        }
-        .await;
-        (description, outcome)
-    };
-    let mut progress = Progress::new("restoring", total);
-    for (number, name) in (1..).zip(names) {
-        match restore(name.recording).await {
-            (description, Err(error)) => failures.push((name.recording, description, error, counts.restored)),
-            (description, outcome) => counts.add(&description, outcome),
-        }
-        progress.update(number, &format!("{number} of {total}{}", progress.time_left(number)));
-    }
-    drop(progress);
-    let restored = counts.restored;
-    for (id, description, error, restored_before) in failures {
-        // Retry a failed recording if other recordings were restored after it failed. Recordings can share
-        // data, so one of the others may have supplied an intact copy of the data that the failed recording
-        // needs.
-        counts.add(&description, if restored_before < restored { restore(id).await.1 } else { Err(error) });
-    }
-    Counts { is_incomplete, ..counts }
 }
