@@ -1,7 +1,7 @@
 //! The data types and formats that Heddle's components exchange and store.
 //!
 //! Start with [`event`], then read [`chunk`]. This crate does no I/O, has no async code, and never reads a
-//! clock.
+//! clock. `examples/chunk.rs` encodes and reads a log.
 #![forbid(unsafe_code)]
 
 pub mod archive;

@@ -8,6 +8,7 @@
 //!
 //! The client retries while the coordinator fails over. The modules [`recordings`] and [`log`] find and read the
 //! recordings that work refers to. This crate prints nothing and knows no command-line arguments or exit codes.
+//! `examples/record_and_replay.rs` is a complete program.
 #![forbid(unsafe_code)]
 
 #[doc(hidden)]

@@ -3,7 +3,7 @@
 //! [`channel`] connects to a component, and [`serve`] runs a server. Both use mutual TLS from [`tls`]. The
 //! modules [`access`], [`tokens`] and [`caller`] authorize calls, and [`audit`] logs them. The modules
 //! [`private`] and [`temporary`] create directories that only their owner can read. [`tunnel`] reaches the
-//! replicas through the coordinator, and [`web`] has the rules for browsers.
+//! replicas through the coordinator, and [`web`] has the rules for browsers. `examples/nodes.rs` is a complete client.
 #![forbid(unsafe_code)]
 
 pub mod access;

@@ -1,5 +1,5 @@
 //! A typed client for Heddle's log store. It finds leaders, retries requests when that is safe, and verifies
-//! the data that it reads. It does not depend on Raft or on the store's disk format.
+//! the data that it reads. It does not depend on Raft or on the store's disk format. `examples/events.rs` reads a log.
 #![forbid(unsafe_code)]
 
 pub mod client;

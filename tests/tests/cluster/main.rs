@@ -8,6 +8,7 @@ mod bench;
 mod certificate_expiry;
 mod demo;
 mod embedded;
+mod examples;
 mod external_server;
 mod fleet;
 mod injected_faults;
