@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
 
 /// The packages that each crate must not depend on, directly or indirectly.
-const FORBIDDEN: [(&str, &[&str]); 8] = [
+const FORBIDDEN: [(&str, &[&str]); 9] = [
+    ("heddle-inspect", &["sled", "raft", "heddle-store", "heddle-qemu", "heddle-replay-engine"]),
     ("heddle-proto", &["sled", "raft", "rustix"]),
     ("heddle-qemu", &["sled", "raft", "rustix", "heddle-replay-engine"]),
     ("heddle-replay-engine", &["sled", "raft", "rustix", "heddle-qemu"]),
