@@ -1,6 +1,6 @@
 # The default image contains only the statically linked binary: `podman build -t heddle .`
 # The `qemu` image adds QEMU, for nodes: `podman build --target qemu -t heddle-qemu .`
-FROM docker.io/library/rust:1.95-bookworm AS build
+FROM docker.io/library/rust:1.100-bookworm AS build
 WORKDIR /heddle
 COPY . .
 # Remap paths and fix timestamps, so that the build is reproducible.

@@ -5,6 +5,8 @@
 //! therefore not depend on the build host's glibc: it has to load with glibc 2.17 and every later version.
 //! `tests/tests/qemu/record_replay/tap.rs` checks its imports.
 
+// Cargo.toml explains this dependency.
+use regex_automata as _;
 use std::env::{var, var_os};
 use std::path::{Path, PathBuf};
 use std::process::Command;

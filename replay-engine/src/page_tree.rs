@@ -219,10 +219,7 @@ pub(crate) fn parse_node(block: &[u8], count: usize) -> Result<Vec<Hash>, String
     if block.len() != count * 32 {
         return Err(format!("a page tree node has {} bytes, expected {}", block.len(), count * 32));
     }
-    Ok(block
-        .chunks_exact(32)
-        .map(|hash| Hash(hash.try_into().expect("a hash is not 32 bytes long")))
-        .collect())
+    Ok(block.as_chunks().0.iter().copied().map(Hash).collect())
 }
 
 fn concat(hashes: &[Hash]) -> Vec<u8> {

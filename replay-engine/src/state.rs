@@ -128,7 +128,7 @@ fn groups(pages: usize) -> usize {
 
 fn read_root(root: Hash, source: &mut dyn BlockSource) -> Result<SnapshotRoot, String> {
     let mut bytes = source.blocks(&[root])?.pop().ok_or("the snapshot's root block is missing")?;
-    let version: u32 = postcard::take_from_bytes(&bytes).map_err(|e| e.to_string())?.0;
+    let version: u32 = postcard::take_from_bytes(&bytes).map_err(|_| "cannot decode the version")?.0;
     // Older versions lack only trailing hash fields, which default to `Hash::ZERO`.
     let missing_fields = match version {
         SNAPSHOT_VERSION => 0,
@@ -501,9 +501,9 @@ pub struct Restored {
 }
 
 fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("cannot encode a value into memory")
+    postcard::to_vec(value).expect("cannot encode a value into memory")
 }
 
 fn decode<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, String> {
-    postcard::from_bytes(bytes).map_err(|error| format!("cannot decode {name}: {error}"))
+    postcard::from_bytes(bytes).map_err(|_| format!("cannot decode {name}"))
 }

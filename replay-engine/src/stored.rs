@@ -16,13 +16,17 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::VecDeque;
 
+/// The error for bytes that are truncated, or are not the encoding of a value.
+#[derive(Debug)]
+pub struct Malformed;
+
 /// A value that can be encoded and decoded in the format of a given machine version.
 pub trait Stored: Sized {
     /// Appends the encoding of `self` for version `machine` to `out`.
     fn put(&self, machine: MachineVersion, out: &mut Vec<u8>);
 
     /// Decodes a value from the start of `bytes`, and advances `bytes` past it.
-    fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<Self, postcard::Error>;
+    fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<Self, Malformed>;
 }
 
 /// Encodes `value` in the format of version `machine`.
@@ -34,7 +38,7 @@ pub(crate) fn encode<T: Stored>(value: &T, machine: MachineVersion) -> Vec<u8> {
 
 /// Decodes a value that must occupy all of `bytes`. `name` identifies the value in error messages.
 pub(crate) fn decode<T: Stored>(name: &str, machine: MachineVersion, mut bytes: &[u8]) -> Result<T, String> {
-    let value = T::take(machine, &mut bytes).map_err(|error| format!("cannot decode {name}: {error}"))?;
+    let value = T::take(machine, &mut bytes).map_err(|Malformed| format!("cannot decode {name}"))?;
     if bytes.is_empty() {
         Ok(value)
     } else {
@@ -44,12 +48,12 @@ pub(crate) fn decode<T: Stored>(name: &str, machine: MachineVersion, mut bytes: 
 
 /// Appends the plain postcard encoding of `value`, for types that are the same in every machine version.
 pub(crate) fn put_whole<T: Serialize>(value: &T, out: &mut Vec<u8>) {
-    *out = postcard::to_extend(value, std::mem::take(out)).expect("cannot encode a value into memory");
+    postcard::to_extend(value, out).expect("cannot encode a value into memory");
 }
 
 /// Decodes a value written by [`put_whole`], and advances `bytes` past it.
-pub(crate) fn take_whole<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, postcard::Error> {
-    let (value, rest) = postcard::take_from_bytes(bytes)?;
+pub(crate) fn take_whole<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, Malformed> {
+    let (value, rest) = postcard::take_from_bytes(bytes).map_err(|_| Malformed)?;
     *bytes = rest;
     Ok(value)
 }
@@ -62,7 +66,7 @@ macro_rules! stored_whole {
                 $crate::stored::put_whole(self, out);
             }
 
-            fn take(_: $crate::machine_version::MachineVersion, bytes: &mut &[u8]) -> Result<Self, postcard::Error> {
+            fn take(_: $crate::machine_version::MachineVersion, bytes: &mut &[u8]) -> Result<Self, $crate::stored::Malformed> {
                 $crate::stored::take_whole(bytes)
             }
         }
@@ -85,7 +89,7 @@ macro_rules! stored {
             fn take(
                 machine: $crate::machine_version::MachineVersion,
                 bytes: &mut &[u8],
-            ) -> Result<Self, postcard::Error> {
+            ) -> Result<Self, $crate::stored::Malformed> {
                 $(
                     $(let before = (!machine.is_at_least($since)).then(|| $before);)?
                     let $field = $crate::stored::stored!(@take machine, bytes $(, before, $since)?);
@@ -113,7 +117,7 @@ impl<T: Stored> Stored for Option<T> {
         self.iter().for_each(|value| value.put(machine, out));
     }
 
-    fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<Self, postcard::Error> {
+    fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<Self, Malformed> {
         bool::take(machine, bytes)?.then(|| T::take(machine, bytes)).transpose()
     }
 }
@@ -124,7 +128,7 @@ impl<T: Stored> Stored for Vec<T> {
         self.iter().for_each(|value| value.put(machine, out));
     }
 
-    fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<Self, postcard::Error> {
+    fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<Self, Malformed> {
         // The length is untrusted, so do not allocate space for all elements up front.
         (0..usize::take(machine, bytes)?).map(|_| T::take(machine, bytes)).collect()
     }
@@ -136,7 +140,7 @@ impl<T: Stored> Stored for VecDeque<T> {
         self.iter().for_each(|value| value.put(machine, out));
     }
 
-    fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<Self, postcard::Error> {
+    fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<Self, Malformed> {
         Ok(Vec::take(machine, bytes)?.into())
     }
 }
@@ -146,9 +150,9 @@ impl<T: Stored, const N: usize> Stored for [T; N] {
         self.iter().for_each(|value| value.put(machine, out));
     }
 
-    fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<Self, postcard::Error> {
+    fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<Self, Malformed> {
         let values: Vec<T> = (0..N).map(|_| T::take(machine, bytes)).collect::<Result<_, _>>()?;
-        values.try_into().map_err(|_| postcard::Error::DeserializeUnexpectedEnd)
+        values.try_into().map_err(|_| Malformed)
     }
 }
 
@@ -158,7 +162,7 @@ impl<A: Stored, B: Stored> Stored for (A, B) {
         self.1.put(machine, out);
     }
 
-    fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<Self, postcard::Error> {
+    fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<Self, Malformed> {
         Ok((A::take(machine, bytes)?, B::take(machine, bytes)?))
     }
 }
@@ -197,7 +201,7 @@ mod tests {
         let device =
             Device { d: [1, 300], new: 9, a: 70_000, b: Some((1 << 60, -5)), c: [1, 2].into(), cache: 3 };
         let before = Before { a: 70_000, b: Some((1 << 60, -5)), c: vec![1, 2], d: [1, 300] };
-        assert_eq!(encode(&device, old), postcard::to_stdvec(&before).unwrap());
+        assert_eq!(encode(&device, old), postcard::to_vec(&before).unwrap());
         let decoded: Device = decode("it", old, &encode(&device, old)).unwrap();
         assert_eq!(decoded, Device { new: 7, cache: 0, ..device });
         let decoded: Device = decode("it", new, &encode(&decoded, new)).unwrap();

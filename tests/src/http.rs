@@ -1,7 +1,7 @@
 //! A minimal HTTP server, and a proxy that injects faults between Heddle and a real object store.
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
@@ -137,7 +137,7 @@ impl FaultProxy {
                         return Some(response(status, "", body.as_bytes()));
                     }
                     FaultMode::Flaky => {
-                        let fault_number = random.lock().unwrap().gen_range(0..15);
+                        let fault_number = random.lock().unwrap().random_range(0..15);
                         current.1 += u32::from(fault_number < 5);
                         Some(fault_number)
                     }

@@ -41,7 +41,7 @@ use heddle_node::files::blocks::BlockCache;
 use heddle_node::transfer::container::blocks_of;
 use heddle_proto::{Chunk, ChunkBuilder, Event, Hash, Manifest, RecordingId, SnapshotPlace, v1};
 use heddle_store::StoreClient;
-use rand::{RngCore, SeedableRng, rngs::StdRng};
+use rand::{Rng, SeedableRng, rngs::StdRng};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -184,7 +184,7 @@ impl Timeline {
 mod tests {
     use super::*;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     /// A register that holds a number, initially zero.
     struct Register;
@@ -288,12 +288,12 @@ mod tests {
         let mut right = 0;
         let mut wrong = 0;
         for history in 0..20_000 {
-            let ops: Vec<_> = (0..random.gen_range(1..6))
+            let ops: Vec<_> = (0..random.random_range(1..6))
                 .map(|_| {
-                    let value = random.gen_range(0..3);
-                    let called = random.gen_range(0..20);
-                    let returned = called + random.gen_range(0..10);
-                    match random.gen_range(0..5) {
+                    let value = random.random_range(0..3);
+                    let called = random.random_range(0..20);
+                    let returned = called + random.random_range(0..10);
+                    match random.random_range(0..5) {
                         0 => lost_write(value, called),
                         1 | 2 => write(value, called, returned),
                         _ => read(value, called, returned),

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use heddle_proto::{Body, Chunk, ChunkBuilder, Event, Hash, RecordingId, Role, v1};
 use heddle_store::{StoreClient, StoreError};
 use rand::rngs::StdRng;
-use rand::seq::SliceRandom;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::seq::IndexedRandom;
+use rand::{Rng, RngExt, SeedableRng};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -129,14 +129,14 @@ impl Client {
     }
 
     fn next_input(&mut self) -> Input {
-        if self.random.gen_bool(0.3) {
+        if self.random.random_bool(0.3) {
             return Input::Get;
         }
         if let Some(writer) = &self.writer {
             return Input::append(writer.epoch, &writer.next);
         }
         // Let the current writer continue for a while before taking the recording over from it.
-        if self.is_fenced && self.random.gen_bool(0.95) {
+        if self.is_fenced && self.random.random_bool(0.95) {
             return Input::Get;
         }
         Input::Open { token: self.token.clone(), fence: self.is_fenced }
@@ -249,7 +249,7 @@ impl Client {
     /// Makes this client the writer, positioned after `events` events, and generates its next chunk.
     fn resume_at(&mut self, epoch: u64, events: u64, last_chunk: Hash) {
         let mut builder = ChunkBuilder::resume(self.id, events, last_chunk);
-        for output in events..events + self.random.gen_range(1..40u64) {
+        for output in events..events + self.random.random_range(1..40u64) {
             let body = Body::Check { value: self.random.next_u64(), output };
             builder.push(&Event { icount: output * 10, role: Role::Vcpu, body });
         }

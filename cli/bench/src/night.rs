@@ -13,7 +13,7 @@ use heddle_cli::local::DEFAULT_SHARDS;
 use heddle_proto::slabs::Slabs;
 use heddle_proto::{Block, Hash, RecordingId};
 use heddle_store::StoreClient;
-use rand::{RngCore, SeedableRng, rngs::StdRng};
+use rand::{Rng, SeedableRng, rngs::StdRng};
 use std::ops::Range;
 use std::path::Path;
 use tokio::task::JoinSet;

@@ -21,7 +21,7 @@ pub use nats::{NATS_SETTINGS, Nats};
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::time::{Duration, Instant};
 
 /// The time for connections, caches and congestion windows to settle before the measurement starts.

@@ -13,7 +13,7 @@ use super::Rows;
 use super::cost::resident;
 use super::growth;
 use super::night;
-use super::peers::{ETCD_SETTINGS, Etcd, Load, Measured, NATS_SETTINGS, Nats, Timing, installed};
+use super::peers::{ETCD_SETTINGS, Etcd, Load, Measured, NATS_SETTINGS, Nats, installed};
 use super::store_load::{Appended, append, start};
 use anyhow::{Context, Result, ensure};
 use heddle_cli::args::{BenchStore, Format};
@@ -230,8 +230,7 @@ async fn steady(rows: &mut Rows, dir: &Path, seconds: f64) -> Result<()> {
     let mut payload = 0.0;
     let mut recycled_from = None;
     while !timing.is_over(Instant::now()) {
-        let whole = Timing::clone(&timing);
-        let Appended { id, last_chunk, epoch, .. } = append(&store, &load, whole, STEADY_BYTES).await?;
+        let Appended { id, last_chunk, epoch, .. } = append(&store, &load, timing, STEADY_BYTES).await?;
         let row = store.get(id).await?;
         store.seal(id, epoch, row.committed_events, last_chunk, false).await?;
         kept.push_back(id);

@@ -24,8 +24,8 @@ use heddle_proto::verdict::Overrides;
 use heddle_proto::wire::{JobOutcome, JobState, RecordingState, ReplicaRole, TaskState};
 use heddle_replay_engine::{Build, Fault};
 use heddle_store::log;
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt, SeedableRng};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -333,9 +333,9 @@ impl Demonstration {
     ) -> Result<(Injected, Found, DivergenceReport)> {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let fault = Fault {
-            icount: rng.gen_range(1..=instructions),
-            register: rng.gen_range(1..=31),
-            bit: rng.gen_range(0..64),
+            icount: rng.random_range(1..=instructions),
+            register: rng.random_range(1..=31),
+            bit: rng.random_range(0..64),
         };
         let build = Build { fault: Some(fault), ..Build::default() };
         let name = heddle_replay_engine::machine::isa::disasm::register_name(usize::from(fault.register));

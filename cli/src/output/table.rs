@@ -56,7 +56,7 @@ pub fn render(
     rows: impl Iterator<Item = Vec<String>>,
 ) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(headers).add_rows(rows);
+    table.load_style(presets::NOTHING).set_header(headers).add_rows(rows);
     table.lines().map(|text| text.trim_end().to_string()).collect::<Vec<_>>().join("\n")
 }
 

@@ -425,7 +425,7 @@ impl Recorder {
 
     /// Labels the recording. Without `heddle exec`, also reports whatever still has to be uploaded.
     async fn store_labels(&self, cluster: &Cluster, recorded: &Recorded, labels: Vec<Action>) {
-        let store = Some(&cluster.store).filter(|_| !recorded.is_pending);
+        let store = (!recorded.is_pending).then_some(&cluster.store);
         let mut changes = Changes { store, outbox_dir: &cluster.outbox_dir };
         for action in labels {
             changes.make(Change { id: recorded.id, token: recorded.token, action }).await;

@@ -133,7 +133,7 @@ mod tests {
     use crate::work::job::{Span, Target, TaskState, Work};
     use crate::work::spec::{JobSpec, Submission};
     use heddle_proto::wire::Phase;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use std::collections::BTreeMap;
 
     fn task() -> Task {
@@ -204,10 +204,10 @@ mod tests {
             let mut random = rand::rngs::StdRng::seed_from_u64(seed);
             let mut rows = JobRows::default();
             let mut store = Store::default();
-            let mut job = job(random.gen_range(5..15));
+            let mut job = job(random.random_range(5..15));
             for _ in 0..100 {
-                let index = random.gen_range(0..job.tasks.len());
-                match random.gen_range(0..100) {
+                let index = random.random_range(0..job.tasks.len());
+                match random.random_range(0..100) {
                     0 => job.snapshots += 1,
                     1 => job.tasks.truncate(index + 1),
                     2..10 => job.tasks.push(task()),

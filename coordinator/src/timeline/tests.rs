@@ -3,7 +3,7 @@
 use super::*;
 use heddle_proto::v1::SnapshotRow;
 use heddle_proto::{CheckpointKind, ClockKind, Manifest};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 /// A log of a guest that alternates between work and sleep, with the time of each event.
@@ -23,8 +23,8 @@ impl Log {
         let mut icount = 0;
         let mut idle_ns = 0;
         for _ in 0..sleeps {
-            icount += random.gen_range(1..5000);
-            let length = 1 << random.gen_range(0..30);
+            icount += random.random_range(1..5000);
+            let length = 1 << random.random_range(0..30);
             let read = |value: u64| Body::Clock { clock: ClockKind::VirtualRt, value: value as i64 };
             for (role, body, warp_ns) in [
                 (Role::Iothread, Body::Checkpoint(CheckpointKind::ClockWarpStart), 0),

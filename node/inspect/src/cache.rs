@@ -159,7 +159,7 @@ fn disk_bytes(bytes: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rand::RngCore;
+    use rand::Rng;
 
     fn group(dir: &Path, bytes_max: u64) -> Group {
         Cache::new(dir.join("answers"), bytes_max).group(RecordingId([1; 16]), Hash::ZERO)
@@ -193,7 +193,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let group = group(dir.path(), 40 * BLOCK_BYTES);
         let mut value = [0; 5000];
-        rand::thread_rng().fill_bytes(&mut value);
+        rand::rng().fill_bytes(&mut value);
         group.put("used", &value);
         for number in 0..100 {
             group.put(&number.to_string(), &value);

@@ -73,7 +73,7 @@ pub(crate) struct Cause {
 
 /// Explains a trap of a recording's guest.
 pub(crate) fn explain(board: &Board, trap: &RawHit) -> Cause {
-    let address = Some(trap.address).filter(|_| trap.has_address);
+    let address = trap.has_address.then_some(trap.address);
     let (text, value) = match (board.instruction_set, trap.value) {
         (InstructionSet::Arm, Some(value)) if board.is_cortex_m => {
             (cortex_m(value as u32, trap.bytes, (value >> 32) as u32), Some(value & 0xffff_ffff))

@@ -79,7 +79,7 @@ impl ProgressNotes {
         self.shown_at = Instant::now();
         let text = format!("heddle: replaying at icount {icount}; press Ctrl-C to stop\n");
         let digits = text.bytes().flat_map(|byte| format!("{byte:02x}").into_bytes());
-        Some([b'O'].into_iter().chain(digits).collect())
+        Some("O".bytes().chain(digits).collect())
     }
 }
 

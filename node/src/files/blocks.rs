@@ -104,7 +104,7 @@ fn hashes(bytes: &[u8]) -> Result<Vec<Hash>> {
         "invalid index block: its size, {} bytes, is not a multiple of 32",
         bytes.len()
     );
-    Ok(bytes.chunks_exact(32).map(|hash| Hash(hash.try_into().expect("chunks of 32"))).collect())
+    Ok(bytes.as_chunks().0.iter().copied().map(Hash).collect())
 }
 
 fn counted_hashes(image: &Image, block: &[u8], expected: u64) -> Result<Vec<Hash>> {

@@ -238,7 +238,7 @@ pub(crate) fn kernel_symbols(
     let Some((_, bytes, tree)) = main else { return Ok(None) };
     let mut ram = vec![0; (*bytes as usize).next_multiple_of(PAGE)];
     let store = |page: u32, bytes: &[u8]| {
-        let to = ram.chunks_exact_mut(PAGE).nth(page as usize).filter(|_| bytes.len() == PAGE);
+        let to = ram.as_chunks_mut::<PAGE>().0.get_mut(page as usize).filter(|_| bytes.len() == PAGE);
         to.map(|to| to.copy_from_slice(bytes))
             .ok_or_else(|| "the snapshot has an invalid RAM page".to_string())
     };

@@ -362,7 +362,7 @@ pub fn list_blocks(hash: Hash, source: &mut dyn BlockSource) -> Result<Vec<Hash>
 
 /// Decodes a disk's cluster list into the index and hash of each cluster.
 fn clusters(list: &[u8]) -> impl Iterator<Item = (u64, Hash)> {
-    list.chunks_exact(CLUSTER_ENTRY_BYTES).map(|entry| {
+    list.as_chunks::<CLUSTER_ENTRY_BYTES>().0.iter().map(|entry| {
         let (number, hash) = entry.split_at(8);
         (u64::from_le_bytes(number.try_into().expect("8 bytes")), Hash(hash.try_into().expect("32 bytes")))
     })

@@ -3,10 +3,10 @@
 
 use crate::LinkError;
 use crate::pem::{read_authorities, read_certificates, read_key};
+use crate::tls::crypto_provider;
 use std::path::Path;
 use std::sync::Arc;
 use tokio_rustls::rustls::client::WantsClientCert;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::rustls::{self, ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier};
 
@@ -46,13 +46,13 @@ fn with_roots(ca: Option<&Path>) -> Result<ConfigBuilder<ClientConfig, WantsClie
     if let Some(path) = ca {
         return Ok(builder().with_root_certificates(read_roots(path)?));
     }
-    let system = rustls_platform_verifier::Verifier::new(Arc::new(ring::default_provider()));
+    let system = rustls_platform_verifier::Verifier::new(Arc::new(crypto_provider()));
     let system = system.map_err(ConfigError::SystemRoots)?;
     Ok(builder().dangerous().with_custom_certificate_verifier(Arc::new(system)))
 }
 
 fn builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
-    ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    ClientConfig::builder_with_provider(Arc::new(crypto_provider()))
         .with_safe_default_protocol_versions()
         .expect("ring supports the default TLS versions")
 }

@@ -1,10 +1,10 @@
 //! Reads certificates and private keys from PEM files.
 
 use crate::LinkError;
+use crate::tls::crypto_provider;
 use std::path::Path;
 use std::sync::Arc;
 use tokio_rustls::rustls::RootCertStore;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::sign::CertifiedKey;
@@ -52,7 +52,7 @@ pub(crate) fn read_key(
     let key = PrivateKeyDer::from_pem_slice(&read(path)?)
         .map_err(|error| invalid_file(path, format!("not a valid PEM private key: {error}")))?;
     let name = certificate.file_name().unwrap_or_default().display();
-    CertifiedKey::from_der(chain, key, &ring::default_provider())
+    CertifiedKey::from_der(chain, key, &crypto_provider())
         .map_err(|error| invalid_file(path, format!("the key does not match {name}: {error}")))
 }
 

@@ -3,16 +3,19 @@
 
 mod keys;
 mod remote;
+mod signature;
 
 use crate::LinkError;
 use crate::access::{LabelScope, Peer, Role};
 use heddle_proto::Hash;
+use jsonwebtoken::dangerous::{insecure_decode, insecure_decode_claims};
 use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::{Algorithm, DecodingKey, Validation, decode, decode_header};
+use jsonwebtoken::{Algorithm, Validation, decode_header, get_current_timestamp};
 use keys::Keys;
 use remote::RemoteKeys;
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use signature::verified_claims;
 use std::collections::{BTreeSet, HashMap};
 use std::num::NonZeroU32;
 use std::path::Path;
@@ -177,8 +180,8 @@ impl Tokens {
             rules.set_required_spec_claims(&["exp", "iss", "aud"]);
             rules.validate_nbf = true;
             for key in issuer.keys.candidates(header.kid.as_deref()) {
-                match decode::<Map<String, Value>>(token, &key, &rules) {
-                    Ok(token) => return issuer.grant(&token.claims),
+                match verified_claims(token, &key, &rules) {
+                    Ok(claims) => return issuer.grant(&claims),
                     Err(error) => match error.kind() {
                         ErrorKind::ExpiredSignature => reason = EXPIRED.into(),
                         ErrorKind::ImmatureSignature => reason = "the token is not valid yet".into(),
@@ -215,9 +218,7 @@ impl Tokens {
 
     /// Returns the configured issuers with fetched keys whose name is the token's unverified `iss` claim.
     fn remote_issuers_of(&self, token: &str) -> impl Iterator<Item = (&Issuer, &Arc<RemoteKeys>)> {
-        let mut rules = signature_only(Algorithm::default());
-        rules.insecure_disable_signature_validation();
-        let claims = decode::<Value>(token, &DecodingKey::from_secret(&[]), &rules).ok();
+        let claims = insecure_decode::<Value>(token).ok();
         let claims = claims.filter(|token| ALGORITHMS.contains(&token.header.alg)).map(|token| token.claims);
         let is_named =
             move |issuer: &&Issuer| claims.as_ref().is_some_and(|claims| claims["iss"] == issuer.name);
@@ -243,10 +244,10 @@ fn signature_only(algorithm: Algorithm) -> Validation {
 /// Returns whether the expiry time in a token's `exp` claim has passed. This does not verify the signature,
 /// so use the result only to choose an error message, never to accept a token.
 fn claims_past_expiry(token: &str) -> bool {
-    let mut rules = Validation::default();
-    rules.insecure_disable_signature_validation();
-    decode::<Value>(token, &DecodingKey::from_secret(&[]), &rules)
-        .is_err_and(|error| matches!(error.kind(), ErrorKind::ExpiredSignature))
+    let expiry = insecure_decode_claims::<Value>(token).ok().and_then(|claims| claims["exp"].as_f64());
+    expiry.is_some_and(|expiry| {
+        expiry < get_current_timestamp().saturating_sub(Validation::default().leeway) as f64
+    })
 }
 
 impl Issuer {
@@ -285,7 +286,7 @@ impl Issuer {
         self.keys
             .candidates(header.kid.as_deref())
             .iter()
-            .any(|key| decode::<Value>(token, key, &rules).is_ok())
+            .any(|key| verified_claims(token, key, &rules).is_ok())
     }
 
     fn grant(&self, claims: &Map<String, Value>) -> Result<Peer, String> {
@@ -371,7 +372,8 @@ mod tests {
     use super::*;
     use base64::Engine;
     use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-    use jsonwebtoken::{EncodingKey, Header, encode};
+    use ring::rand::SystemRandom;
+    use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
     use serde_json::json;
     use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -379,6 +381,14 @@ mod tests {
 
     fn read(dir: &Path) -> (Tokens, Problems) {
         Tokens::read(dir, &Tokens::default())
+    }
+
+    fn sign(header: Value, claims: Value, key: &rcgen::KeyPair) -> String {
+        let message = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+        let random = SystemRandom::new();
+        let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &key.serialize_der(), &random)
+            .unwrap();
+        format!("{message}.{}", URL_SAFE_NO_PAD.encode(key.sign(&random, message.as_bytes()).unwrap()))
     }
 
     /// Writes the configuration files for a JWT issuer with these grants. Returns a token that the issuer has
@@ -391,8 +401,7 @@ mod tests {
         let issuers = json!([{ "issuer": "ci", "audience": "heddle", "keys": "ci.json", "grants": grants }]);
         std::fs::write(dir.join(ISSUERS), issuers.to_string()).unwrap();
         let claims = json!({ "iss": "ci", "aud": "heddle", "exp": u32::MAX, "repository": "acme/kernel" });
-        encode(&Header::new(Algorithm::ES256), &claims, &EncodingKey::from_ec_der(&key.serialize_der()))
-            .unwrap()
+        sign(json!({ "alg": "ES256" }), claims, &key)
     }
 
     #[test]
@@ -492,8 +501,7 @@ mod tests {
             let mut claims =
                 json!({ "iss": "https://ci.example", "aud": "heddle", "sub": "job", "exp": now + 600 });
             claims.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
-            let header = Header { kid: Some("1".into()), ..Header::new(Algorithm::ES256) };
-            encode(&header, &claims, &EncodingKey::from_ec_der(&key.serialize_der())).unwrap()
+            sign(json!({ "alg": "ES256", "kid": "1" }), claims, key)
         };
         let Ok(Peer::Known { name, roles, only }) =
             tokens.peer(&token(&ours, json!({ "repository": "acme/kernel" })))

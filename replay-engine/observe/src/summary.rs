@@ -254,7 +254,7 @@ mod tests {
     use super::super::hits::{HitLog, Kind};
     use super::*;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     fn selected(hits: impl Iterator<Item = RawHit>, window: Window) -> Vec<RawHit> {
         let mut bytes = Vec::new();
@@ -270,18 +270,18 @@ mod tests {
         for seed in 0..3000 {
             let mut rng = StdRng::seed_from_u64(seed);
             let call =
-                |icount| RawHit::new(Kind::Call, icount / 2, 0, 0x100 * rng.gen_range(1..5) + icount % 2);
+                |icount| RawHit::new(Kind::Call, icount / 2, 0, 0x100 * rng.random_range(1..5) + icount % 2);
             let calls = Vec::from_iter((0..seed % 60).map(call));
             let mut list = CallList::default();
             calls.iter().for_each(|call| list.push(call.pc & !1, *call));
             let summary = Summary::decode(&list.into_summary().encode()).unwrap();
             let functions =
-                Vec::from_iter((1..6).filter(|_| rng.gen_ratio(1, 3)).map(|number| 0x100 * number));
+                Vec::from_iter((1..6).filter(|_| rng.random_ratio(1, 3)).map(|number| 0x100 * number));
             let window = Window {
-                from: rng.gen_range(0..40u64).saturating_sub(20),
-                before: rng.gen_range(0..60),
-                limit: [1, 1, 2, u64::MAX][rng.gen_range(0..4)],
-                keeps_last: rng.r#gen(),
+                from: rng.random_range(0..40u64).saturating_sub(20),
+                before: rng.random_range(0..60),
+                limit: [1, 1, 2, u64::MAX][rng.random_range(0..4)],
+                keeps_last: rng.random(),
             };
             let expected =
                 selected(calls.into_iter().filter(|call| functions.contains(&(call.pc & !1))), window);

@@ -2,8 +2,8 @@
 
 use crate::emulator::World;
 use heddle_proto::ClockKind;
-use rand::RngCore;
-use rand::rngs::OsRng;
+use rand::TryRng;
+use rand::rngs::SysRng;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -44,7 +44,7 @@ impl World for HostClocks {
     }
 
     fn entropy(&mut self, out: &mut [u8]) {
-        OsRng.fill_bytes(out);
+        SysRng.try_fill_bytes(out).expect("the kernel provides random bytes");
     }
 
     fn must_exit(&mut self) -> bool {

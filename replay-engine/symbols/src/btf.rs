@@ -150,7 +150,13 @@ impl Btf {
         let mut records = (1..=self.starts.len() as u32).rev().filter_map(|number| self.record(number));
         let section =
             records.find(|record| record.kind == SECTION && self.name(record.name) == ".data..percpu")?;
-        section.extra.chunks_exact(3).find(|entry| entry[0] == variable).map(|entry| entry[1].into())
+        section
+            .extra
+            .as_chunks::<3>()
+            .0
+            .iter()
+            .find(|entry| entry[0] == variable)
+            .map(|entry| entry[1].into())
     }
 
     /// Returns the signature of a function.

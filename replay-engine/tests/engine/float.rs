@@ -14,8 +14,8 @@ use heddle_replay_engine::machine::float::convert::{Integer, from_integer, to_fo
 use heddle_replay_engine::machine::float::{Double, Environment, Format, Rounding, Single, flag};
 use model::{DOUBLE, Datum, Exact, Layout, Operation, SINGLE, converted};
 use num_bigint::BigUint;
-use rand::{RngCore, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::{Rng, SeedableRng};
 use std::num::FpCategory;
 
 const LAYOUTS: [Layout; 2] = [SINGLE, DOUBLE];

@@ -8,9 +8,9 @@ pub mod program;
 
 use heddle_replay_engine::machine::{Execution, Machine};
 use heddle_replay_engine::standalone::Standalone;
-use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
 
 /// The number of instructions for which each program runs.
 pub const INSTRUCTIONS: u64 = 25_000;
@@ -61,9 +61,9 @@ fn compare(seed: u64) -> (u64, u64) {
     }
     let mut icount = 0;
     while icount < INSTRUCTIONS {
-        let scale = rng.gen_range(0..14);
-        icount = INSTRUCTIONS.min(icount + rng.gen_range(1..=1 << scale));
-        if rng.gen_ratio(1, 8) {
+        let scale = rng.random_range(0..14);
+        icount = INSTRUCTIONS.min(icount + rng.random_range(1..=1 << scale));
+        if rng.random_ratio(1, 8) {
             let executions = [Execution::Interpreter, Execution::Jit, Execution::Jit, EAGER_AND_SMALL];
             switching.machine_mut().set_execution(*executions.choose(&mut rng).unwrap());
         }

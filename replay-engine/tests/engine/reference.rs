@@ -17,9 +17,9 @@ use heddle_replay_engine::machine::ram::Ram;
 use heddle_replay_engine::machine::{Execution, Exit, Machine, NullHost};
 use interpreter::{CLOCK_SHIFT, Interpreter, Unsupported};
 use program::{RAM_BYTES, program};
-use rand::Rng;
-use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::SeedableRng;
+use rand::RngExt;
+use rand::SeedableRng;
+use rand::rngs::ChaCha8Rng;
 
 const STEPS_MAX: u64 = 600;
 
@@ -41,7 +41,7 @@ fn check(seed: u64) -> u64 {
 fn step_sizes(seed: u64) -> impl FnMut() -> u64 {
     let mut rng = ChaCha8Rng::seed_from_u64(!seed);
     let (least, most) = [(STEPS_MAX, STEPS_MAX), (1, 70), (1, 9)][(seed % 3) as usize];
-    move || rng.gen_range(least..=most)
+    move || rng.random_range(least..=most)
 }
 
 /// Runs the interpreter and the machine in lockstep. Returns the number of executed instructions, or a

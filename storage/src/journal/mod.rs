@@ -97,7 +97,7 @@ struct Opening {
 
 impl Opening {
     fn frame(&self) -> Frame {
-        let data = postcard::to_stdvec(self).expect("serializing to memory cannot fail");
+        let data = postcard::to_vec(self).expect("serializing to memory cannot fail");
         Frame { kind: FrameKind::Opening, group: 0, term: 0, index: 0, data: data.into() }
     }
 }

@@ -25,8 +25,8 @@ use crate::state::command::Proposal;
 use crate::state::schema::MemberRow;
 use raft::SnapshotStatus;
 use raft::eraftpb::{Message, MessageType};
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The state machine of a replica, which drives all of its Raft groups.
@@ -211,7 +211,7 @@ impl Core {
         let rng = &mut self.rng;
         if let Some(found) = self.groups.get_mut(group as usize) {
             self.touched.insert(group);
-            action(found, &mut || rng.gen_range(ELECTION_TICKS..2 * ELECTION_TICKS));
+            action(found, &mut || rng.random_range(ELECTION_TICKS..2 * ELECTION_TICKS));
         }
     }
 

@@ -129,7 +129,7 @@ fn carried_entries(scanned: &[Scanned], scan_from: u64) -> Vec<Scanned> {
     let mut carried = BTreeMap::new();
     for Scanned { frame, .. } in scanned.iter().filter(|found| found.frame.kind == FrameKind::Checkpoint) {
         // `take` reports a damaged frame. The number 0 marks a snapshot from the leader.
-        if let Ok((CheckpointEnd { number: 1.., .. }, entries)) = decode_end(&frame.data) {
+        if let Some((CheckpointEnd { number: 1.., .. }, entries)) = decode_end(&frame.data) {
             carried.insert(frame.group, entries);
         }
     }
@@ -188,7 +188,7 @@ fn take(
             if !is_intact {
                 return Err(damaged("a checkpoint"));
             }
-            let (end, _) = decode_end(&frame.data).map_err(|_| damaged("the end of a checkpoint"))?;
+            let (end, _) = decode_end(&frame.data).ok_or_else(|| damaged("the end of a checkpoint"))?;
             if end.group.applied > INDEX_MAX {
                 return Err(damaged("the end of a checkpoint"));
             }

@@ -39,10 +39,10 @@ pub struct CarriedEntry {
     pub at: Location,
 }
 
-/// Decodes the data of a `Checkpoint` frame.
-pub fn decode_end(bytes: &[u8]) -> postcard::Result<(CheckpointEnd, Vec<CarriedEntry>)> {
-    let (end, rest) = postcard::take_from_bytes(bytes)?;
-    Ok((end, if rest.is_empty() { vec![] } else { postcard::from_bytes(rest)? }))
+/// Decodes the data of a `Checkpoint` frame, or returns `None` if it is invalid.
+pub fn decode_end(bytes: &[u8]) -> Option<(CheckpointEnd, Vec<CarriedEntry>)> {
+    let (end, rest) = postcard::take_from_bytes(bytes).ok()?;
+    Some((end, if rest.is_empty() { vec![] } else { postcard::from_bytes(rest).ok()? }))
 }
 
 /// Encodes rows for a `Rows` frame. Each row is its key length (u32), value length (u32), key and value.

@@ -355,7 +355,7 @@ impl Command {
 
     /// Returns the encoded size of the command in bytes, excluding its bulk data.
     pub fn bytes(&self) -> usize {
-        postcard::to_stdvec(self).map_or(usize::MAX, |bytes| bytes.len())
+        postcard::to_vec(self).map_or(usize::MAX, |bytes| bytes.len())
     }
 }
 
@@ -377,7 +377,7 @@ impl Proposal {
 
 /// Encodes proposals as the data of one Raft entry.
 pub fn encode<'a>(proposals: impl IntoIterator<Item = &'a Proposal>) -> Bytes {
-    let head_of = |command| postcard::to_stdvec(command).expect("serializing to memory cannot fail");
+    let head_of = |command| postcard::to_vec(command).expect("serializing to memory cannot fail");
     let proposals = Vec::from_iter(proposals.into_iter().map(|one| (one, head_of(&one.command))));
     // Allocate the exact size. A growing buffer would copy the bulk data again, and its unused capacity would
     // stay allocated while the entry is cached.
@@ -414,8 +414,8 @@ pub enum DecodeError {
     #[error("the entry is truncated")]
     Truncated,
     /// A command in the entry is not valid postcard data.
-    #[error("the entry contains an invalid command: {0}")]
-    Command(postcard::Error),
+    #[error("the entry contains an invalid command")]
+    Command,
     /// The entry is longer than its commands.
     #[error("the entry has unexpected data after its last command")]
     TrailingData,
@@ -443,7 +443,7 @@ pub fn decode(data: &Bytes) -> Result<Vec<(Proposal, usize)>, DecodeError> {
             VERSION_MIN => postcard::from_bytes(&[head, &UNTIL_MAX[..]].concat()),
             _ => postcard::from_bytes(head),
         };
-        let command = command.map_err(DecodeError::Command)?;
+        let command = command.map_err(|_| DecodeError::Command)?;
         at = bulk_at + bulk_bytes;
         if at > data.len() {
             return Err(DecodeError::Truncated);

@@ -220,7 +220,7 @@ impl ApplyContext<'_, '_> {
     /// Chooses the recording that becomes the next primary owner of a block or pack, preferring one that is
     /// not evicted. Returns the key of its owner row and its id.
     pub(crate) fn next_owner(&self, hash: Hash) -> Result<Option<(Vec<u8>, RecordingId)>, Error> {
-        for kind in [b'o', b'u'] {
+        for kind in *b"ou" {
             if let Some((key, _)) = self.rows.first(Key::span_of(self.group, kind, &hash.0))? {
                 let id = key.last_chunk::<16>().copied().unwrap_or_default();
                 return Ok(Some((key, RecordingId(id))));
@@ -278,8 +278,8 @@ mod tests {
     use crate::state::command::{Command, Proposal};
     use crate::state::rows::MemRows;
     use bytes::Bytes;
-    use rand::{Rng, SeedableRng};
-    use rand_chacha::ChaCha8Rng;
+    use rand::rngs::ChaCha8Rng;
+    use rand::{RngExt, SeedableRng};
     use std::collections::{BTreeMap, BTreeSet};
     use std::sync::Arc;
 
@@ -314,12 +314,12 @@ mod tests {
             let mut shelved = BTreeSet::new();
             let mut archived = BTreeSet::new();
             for index in 2..60 {
-                let owner = random.gen_range(0..4u8);
-                let pack = random.gen_range(0..PACKS.len());
+                let owner = random.random_range(0..4u8);
+                let pack = random.random_range(0..PACKS.len());
                 let id = RecordingId([owner; 16]);
                 let name = Hash::of(PACKS[pack]);
                 let exists = owners.get(&pack).is_some_and(|owners| !owners.is_empty());
-                match random.gen_range(0..6) {
+                match random.random_range(0..6) {
                     0 => {
                         apply(
                             &catalog,

@@ -171,8 +171,7 @@ impl ApplyContext<'_, '_> {
         }
         for kind in [OWNED_BLOCKS, OWNED_PACKS] {
             for (page, hashes) in self.rows.scan(Key::span_of(self.group, kind, &owner.0))? {
-                for hash in hashes.chunks_exact(32) {
-                    let hash = Hash(hash.try_into().expect("chunks of 32"));
+                for hash in hashes.as_chunks().0.iter().copied().map(Hash) {
                     match kind {
                         OWNED_PACKS => self.release_pack(hash, owner)?,
                         _ => drop(self.remove_owner(hash, owner)?),

@@ -263,15 +263,16 @@ impl ChunkRow {
 
 /// Decodes the chunk rows of a page.
 pub fn chunks_of(page: &[u8]) -> impl DoubleEndedIterator<Item = ChunkRow> {
-    page.chunks_exact(CHUNK_BYTES).map(|bytes| ChunkRow::decode(bytes.try_into().expect("exact chunks")))
+    page.as_chunks().0.iter().map(ChunkRow::decode)
 }
 
 /// Returns whether a page of chunks is full.
 pub fn is_page_full(page: &[u8]) -> bool {
     // Also limit the total size of the page's chunks, because a page is sent to peers in one message together
     // with those chunks.
-    let length = |chunk: &[u8]| u64::from(u32::from_le_bytes(chunk[12..16].try_into().expect("4 bytes")));
-    let bytes: u64 = page.chunks_exact(CHUNK_BYTES).map(length).sum();
+    let length =
+        |chunk: &[u8; CHUNK_BYTES]| u64::from(u32::from_le_bytes(chunk[12..16].try_into().expect("4 bytes")));
+    let bytes: u64 = page.as_chunks().0.iter().map(length).sum();
     page.len() >= CHUNK_BYTES * PAGE_CHUNKS || bytes >= PAGE_BYTES
 }
 
@@ -493,13 +494,12 @@ impl Key {
 /// Decodes a row's value. The key is used only for the error message.
 pub fn decode<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, Error> {
     let kind = key.get(2).copied().unwrap_or(b'?') as char;
-    postcard::from_bytes(bytes)
-        .map_err(|error| Error::Row(format!("cannot decode a row of kind {kind}: {error}")))
+    postcard::from_bytes(bytes).map_err(|_| Error::Row(format!("cannot decode a row of kind {kind}")))
 }
 
 /// Encodes a row's value. Panics if the result exceeds [`VALUE_BYTES_MAX`].
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    let bytes = postcard::to_stdvec(value).expect("serializing to memory cannot fail");
+    let bytes = postcard::to_vec(value).expect("serializing to memory cannot fail");
     assert!(bytes.len() <= VALUE_BYTES_MAX, "a row's value exceeds the size limit");
     bytes
 }
@@ -569,7 +569,7 @@ pub fn relocated(
 /// the value is too large. That can happen to a row received from a peer, because the new location may take
 /// more bytes to encode than the old one.
 fn encode_relocated<T: Serialize>(key: &[u8], value: &T) -> Result<Vec<u8>, Error> {
-    let bytes = postcard::to_stdvec(value).expect("serializing to memory cannot fail");
+    let bytes = postcard::to_vec(value).expect("serializing to memory cannot fail");
     if bytes.len() > VALUE_BYTES_MAX {
         let kind = key.get(2).copied().unwrap_or(b'?') as char;
         return Err(Error::Row(format!("a row of kind {kind} is too large ({} bytes)", bytes.len())));

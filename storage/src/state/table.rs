@@ -115,7 +115,7 @@ pub fn split_tables(blocks: &[Block]) -> Vec<&[Block]> {
 /// Encodes a table.
 pub fn encode(blocks: &[Block]) -> Vec<u8> {
     let directory = Vec::from_iter(blocks.iter().map(|block| &block.info));
-    let directory = postcard::to_stdvec(&directory).expect("serializing to memory cannot fail");
+    let directory = postcard::to_vec(&directory).expect("serializing to memory cannot fail");
     let mut table = vec![];
     table.put_u32_le(directory.len() as u32);
     table.put_u32_le(crc32c::crc32c(&directory));

@@ -3,7 +3,7 @@
 
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -60,7 +60,7 @@ impl Wire {
                 count.fetch_add(bytes as u64, Ordering::Relaxed);
                 let Quality { bits_per_second, delay, loss } = *quality.lock();
                 let now = Instant::now();
-                if free_at < now + QUEUE_TIME && !random.gen_bool(loss) {
+                if free_at < now + QUEUE_TIME && !random.random_bool(loss) {
                     free_at =
                         free_at.max(now) + Duration::from_secs_f64(8.0 * bytes as f64 / bits_per_second);
                     sender.send((free_at + delay, frame[..bytes].to_vec())).unwrap();

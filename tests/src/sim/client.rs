@@ -14,8 +14,8 @@ use heddle_storage::state::command::{Command, Proposal};
 use heddle_storage::state::levels;
 use heddle_storage::state::schema::{Key, RecordingRow, RecordingState};
 use heddle_store::placement::{block_shard, placement};
-use rand::Rng;
-use rand_chacha::ChaCha8Rng;
+use rand::RngExt;
+use rand::rngs::ChaCha8Rng;
 use tokio::sync::oneshot;
 
 /// The time after which a client gives up on an operation and treats its outcome as unknown.
@@ -62,11 +62,11 @@ fn chunks_of(id: RecordingId, count: usize, rng: &mut ChaCha8Rng) -> Vec<Chunk> 
     let mut icount = 0;
     let mut event = |builder: &mut ChunkBuilder, rng: &mut ChaCha8Rng| {
         icount += 10;
-        let body = Body::Check { value: rng.r#gen(), output: icount };
+        let body = Body::Check { value: rng.random(), output: icount };
         builder.push(&Event { icount, role: Role::Vcpu, body });
     };
     let one = |_| {
-        for _ in 0..rng.gen_range(1..60) {
+        for _ in 0..rng.random_range(1..60) {
             event(&mut builder, rng);
         }
         builder.take().expect("events were pushed")
@@ -77,10 +77,10 @@ fn chunks_of(id: RecordingId, count: usize, rng: &mut ChaCha8Rng) -> Vec<Chunk> 
 impl SimClient {
     /// Creates a writer of a new recording.
     pub fn new(rng: &mut ChaCha8Rng) -> SimClient {
-        let id = RecordingId(rng.r#gen());
-        let count = rng.gen_range(3..14);
+        let id = RecordingId(rng.random());
+        let count = rng.random_range(3..14);
         let chunks = chunks_of(id, count, rng);
-        let blocks = (0..rng.gen_range(0..5)).map(|_| rng.gen_range(0..BLOCKS)).collect();
+        let blocks = (0..rng.random_range(0..5)).map(|_| rng.random_range(0..BLOCKS)).collect();
         SimClient {
             id,
             token: vec![1],
@@ -93,7 +93,7 @@ impl SimClient {
             waiting: None,
             blocks,
             stored: 0,
-            deletes: rng.gen_bool(0.5),
+            deletes: rng.random_bool(0.5),
         }
     }
 
@@ -102,7 +102,7 @@ impl SimClient {
     pub fn rival(&self, rng: &mut ChaCha8Rng) -> SimClient {
         SimClient {
             id: self.id,
-            token: vec![rng.gen_range(2..250)],
+            token: vec![rng.random_range(2..250)],
             fences: true,
             epoch: 0,
             chunks: self.chunks.clone(),
@@ -130,7 +130,7 @@ impl SimClient {
         }
         let shards = world.groups - 1;
         let home = placement(self.id, shards);
-        if self.epoch > 0 && rng.gen_bool(0.2) {
+        if self.epoch > 0 && rng.random_bool(0.2) {
             self.start_read(world, rng, home);
             return;
         }
@@ -156,7 +156,7 @@ impl SimClient {
                         self.blocks.remove(self.stored);
                         return;
                     }
-                    let command = if rng.gen_bool(0.5) {
+                    let command = if rng.random_bool(0.5) {
                         match is_pack {
                             true => Command::PinPacks { owner: recording, packs: vec![hash] },
                             false => Command::Pin { owner: recording, hashes: vec![hash] },
@@ -224,7 +224,7 @@ impl SimClient {
         if leaders.is_empty() {
             return;
         }
-        let leader = leaders[rng.gen_range(0..leaders.len())];
+        let leader = leaders[rng.random_range(0..leaders.len())];
         let (sender, answer) = oneshot::channel();
         let since = world.next_timestamp();
         let input = Input::Propose(shard, Proposal { command, bulk }, sender);
@@ -234,7 +234,7 @@ impl SimClient {
 
     /// Starts a read of the recording's row at a random replica, using a read index.
     fn start_read(&mut self, world: &mut World, rng: &mut ChaCha8Rng, home: u32) {
-        let index = rng.gen_range(0..world.replicas.len());
+        let index = rng.random_range(0..world.replicas.len());
         if world.replicas[index].running.is_none() {
             return;
         }

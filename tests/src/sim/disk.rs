@@ -3,8 +3,8 @@
 use heddle_storage::error::Error;
 use heddle_storage::journal::disk::{Disk, DiskFile};
 use parking_lot::Mutex;
-use rand::Rng;
-use rand_chacha::ChaCha8Rng;
+use rand::RngExt;
+use rand::rngs::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IoSlice};
 use std::path::PathBuf;
@@ -58,11 +58,11 @@ impl SimDisk {
             let old = file.lock();
             let mut durable = old.durable.clone();
             // Keep none, all, or about half of this file's unsynced sectors.
-            let keep_probability = [0.0, 1.0, 0.5][rng.gen_range(0..3)];
+            let keep_probability = [0.0, 1.0, 0.5][rng.random_range(0..3)];
             for (at, len) in &old.written {
                 for from in (*at..at + len).step_by(SECTOR) {
                     let to = (from + SECTOR).min(at + len);
-                    if rng.gen_bool(keep_probability) {
+                    if rng.random_bool(keep_probability) {
                         durable[from..to].copy_from_slice(&old.now[from..to]);
                     }
                 }
@@ -117,8 +117,9 @@ impl SimDisk {
         let mut file = file.lock();
         let File { now, durable, rotten, .. } = &mut *file;
         let sector = at / SECTOR * SECTOR..at / SECTOR * SECTOR + SECTOR;
-        let flip: u8 = if rng.gen_bool(0.5) { 1u8 << rng.gen_range(0u32..8) } else { rng.gen_range(1..=255) };
-        if rng.gen_bool(0.2) && durable[sector.clone()].iter().any(|byte| *byte != 0) {
+        let flip: u8 =
+            if rng.random_bool(0.5) { 1u8 << rng.random_range(0u32..8) } else { rng.random_range(1..=255) };
+        if rng.random_bool(0.2) && durable[sector.clone()].iter().any(|byte| *byte != 0) {
             rotten.extend(sector.clone().filter(|at| durable[*at] != 0));
             durable[sector.clone()].fill(0);
             now[sector].fill(0);

@@ -4,8 +4,8 @@ use super::client::SimClient;
 use super::lost_disks;
 use super::world::{CLIENTS, SimReport, World};
 use heddle_storage::state::apply::InjectedFault;
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
 /// Runs the simulation for one seed, with an optional bug injected into the store.
@@ -45,10 +45,10 @@ fn simulate(world: &mut World, rng: &mut ChaCha8Rng) {
             if late {
                 continue;
             }
-            *client = if rng.gen_bool(0.3) { client.rival(rng) } else { SimClient::new(rng) };
+            *client = if rng.random_bool(0.3) { client.rival(rng) } else { SimClient::new(rng) };
         }
         if !late || client.is_deleting() {
-            world.schedule_client(slot, rng.gen_range(5..40));
+            world.schedule_client(slot, rng.random_range(5..40));
         }
         for index in 0..world.replicas.len() {
             world.process_outputs(index, rng);

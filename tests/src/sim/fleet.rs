@@ -12,8 +12,8 @@ use heddle_proto::v1;
 use heddle_proto::verdict::{Outcome, Proof, TaskResult, Verdict};
 use heddle_proto::wire::{BatchState, JobKind};
 use heddle_proto::{Hash, Position};
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt, SeedableRng};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};
 
@@ -125,7 +125,7 @@ pub fn run(plan: Plan) -> Outcomes {
     // Use roughly log-normal lengths, as in real test suites: many boots that take seconds and a few runs
     // that take minutes.
     let length = |rng: &mut ChaCha8Rng| {
-        let normal: f64 = (0..12).map(|_| rng.gen_range(0.0..1.0f64)).sum::<f64>() - 6.0;
+        let normal: f64 = (0..12).map(|_| rng.random_range(0.0..1.0f64)).sum::<f64>() - 6.0;
         ((normal * 1.3).exp() * 2e9).clamp(1e7, 1e11) as u64
     };
     let mut entries: Vec<v1::BatchEntry> = (0..plan.recordings)
@@ -182,11 +182,11 @@ impl Fleet {
             self.schedule(0, Event::Heartbeat(node, 0));
             self.schedule(1, Event::RequestWork(node));
             self.schedule_crash(node);
-            self.nodes[node].is_faulty = self.plan.injects_faults && self.rng.gen_ratio(1, 50);
+            self.nodes[node].is_faulty = self.plan.injects_faults && self.rng.random_ratio(1, 50);
         }
         self.schedule(0, Event::ExpireLeases);
         if self.plan.injects_faults {
-            let first = self.rng.gen_range(1000..200_000);
+            let first = self.rng.random_range(1000..200_000);
             self.schedule(first, Event::Replace);
         }
         while self.scheduler.nodes().len() < self.nodes.len() {
@@ -205,7 +205,7 @@ impl Fleet {
 
     fn schedule_crash(&mut self, node: usize) {
         if self.plan.lost_percent > 0.0 {
-            let hours = -self.rng.gen_range(0.0..1.0f64).max(1e-12).ln() * 100.0 / self.plan.lost_percent;
+            let hours = -self.rng.random_range(0.0..1.0f64).max(1e-12).ln() * 100.0 / self.plan.lost_percent;
             self.schedule((hours * 3.6e6) as u64, Event::Die(node));
         }
     }
@@ -236,12 +236,12 @@ impl Fleet {
                 self.change(|scheduler| scheduler.expire(now));
                 // Occasionally delay the next check for expired leases by two lease periods, as if the
                 // coordinator's host were suspended.
-                let jumps = self.plan.injects_faults && self.rng.gen_ratio(1, 200);
+                let jumps = self.plan.injects_faults && self.rng.random_ratio(1, 200);
                 self.schedule(LEASE_MS / 8 + if jumps { LEASE_MS * 2 } else { 0 }, Event::ExpireLeases);
             }
             Event::Replace => {
                 self.replace();
-                let next = self.rng.gen_range(20_000..400_000);
+                let next = self.rng.random_range(20_000..400_000);
                 self.schedule(next, Event::Replace);
             }
             Event::Die(node) => {
@@ -282,7 +282,7 @@ impl Fleet {
         };
         let now = self.now;
         // Drop some heartbeats.
-        if !self.plan.injects_faults || !self.rng.gen_ratio(1, 10) {
+        if !self.plan.injects_faults || !self.rng.random_ratio(1, 10) {
             let cancelled = self.change(|scheduler| scheduler.handle_heartbeat(&request, now));
             self.nodes[node].tasks.retain(|task| !cancelled.contains(&key(task)));
         }
@@ -307,8 +307,8 @@ impl Fleet {
         };
         let mut duration_ms = tasks.iter().map(|task| instructions(task) / SPEED).sum::<u64>() + OVERHEAD_MS;
         // Some tasks run slowly, as on an overloaded host.
-        if self.plan.injects_faults && self.rng.gen_ratio(1, 20) {
-            duration_ms *= self.rng.gen_range(2..20);
+        if self.plan.injects_faults && self.rng.random_ratio(1, 20) {
+            duration_ms *= self.rng.random_range(2..20);
         }
         self.nodes[node].tasks = tasks;
         self.schedule(duration_ms, Event::Done(node, self.nodes[node].run_number));
@@ -317,7 +317,7 @@ impl Fleet {
     fn report(&mut self, node: usize) {
         let tasks = std::mem::take(&mut self.nodes[node].tasks);
         for task in &tasks {
-            let is_faulty = self.nodes[node].is_faulty && self.rng.gen_ratio(1, 10);
+            let is_faulty = self.nodes[node].is_faulty && self.rng.random_ratio(1, 10);
             let (_, number) = parse_job_id(&task.job).expect("the job belongs to the batch");
             let entry = &self.batch_request.entries[number as usize];
             let report = v1::ReportRequest {

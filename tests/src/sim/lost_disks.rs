@@ -21,9 +21,9 @@ use heddle_storage::state::schema::{DesiredState, Key, RecordingRow};
 use heddle_store::replica_id::{next, number};
 use host::{GROUPS, Host};
 use raft::Storage as _;
+use rand::rngs::ChaCha8Rng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::oneshot;
 
@@ -76,10 +76,10 @@ struct Site {
 /// Runs the simulation for one seed, and returns how often each kind of event occurred.
 pub(super) fn run(seed: u64, fault: InjectedFault) -> BTreeMap<&'static str, u64> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
-    let founders = Vec::from_iter(1..=if rng.gen_bool(0.8) { 3 } else { 5 });
+    let founders = Vec::from_iter(1..=if rng.random_bool(0.8) { 3 } else { 5 });
     let mut hosts: Vec<Host> =
         founders.iter().map(|id| Host::new(*id, founders.clone(), fault, &mut rng)).collect();
-    let is_upgraded = rng.gen_bool(0.3);
+    let is_upgraded = rng.random_bool(0.3);
     if is_upgraded {
         hosts.iter_mut().for_each(|host| host.set_standing(Standing::Unnamed, &mut rng));
     }
@@ -115,12 +115,12 @@ impl Site {
     }
 
     fn run_with_faults(&mut self, wipes: bool) {
-        self.loss = [0.0, 0.1][self.rng.gen_range(0..2)];
-        for _ in 0..self.rng.gen_range(5..200) {
-            let [one, other] = [(); 2].map(|()| self.rng.gen_range(0..self.hosts.len()));
-            match self.rng.gen_range(0..100) {
+        self.loss = [0.0, 0.1][self.rng.random_range(0..2)];
+        for _ in 0..self.rng.random_range(5..200) {
+            let [one, other] = [(); 2].map(|()| self.rng.random_range(0..self.hosts.len()));
+            match self.rng.random_range(0..100) {
                 0 if wipes => {
-                    let set: u32 = self.rng.r#gen();
+                    let set: u32 = self.rng.random();
                     (0..self.hosts.len())
                         .filter(|index| set >> index & 1 == 1)
                         .for_each(|index| self.wipe(index));
@@ -149,8 +149,8 @@ impl Site {
     }
 
     fn write(&mut self, index: usize) {
-        let group = self.rng.gen_range(1..GROUPS);
-        let id = RecordingId(self.rng.r#gen());
+        let group = self.rng.random_range(1..GROUPS);
+        let id = RecordingId(self.rng.random());
         let answer = self.propose(index, group, Command::Open { recording: id, token: vec![], fence: false });
         self.pending.push((index, Write { group, id, entry: EntryId::default() }, answer));
     }
@@ -179,7 +179,7 @@ impl Site {
             return self.wait_until_whole();
         };
         // The operator may also recover because the majority only seems lost.
-        if 2 * intact.len() < all.len() || self.rng.gen_bool(0.2) {
+        if 2 * intact.len() < all.len() || self.rng.random_bool(0.2) {
             self.recover_from(survivor);
         }
         (0..30).for_each(|_| self.step());
@@ -348,9 +348,10 @@ impl Site {
     fn send(&mut self, from: usize, to: usize, payload: Payload) {
         if self.hosts[to].core().is_some()
             && !self.cuts.contains(&(from, to))
-            && !self.rng.gen_bool(self.loss)
+            && !self.rng.random_bool(self.loss)
         {
-            let due = self.now + if self.rng.gen_bool(self.loss) { self.rng.gen_range(2..30) } else { 1 };
+            let due =
+                self.now + if self.rng.random_bool(self.loss) { self.rng.random_range(2..30) } else { 1 };
             let sender = self.hosts[from].admission.own();
             self.packets.push(Packet { due, sender, to, process: self.hosts[to].process, payload });
         }

@@ -10,8 +10,8 @@ use heddle_storage::state::apply::InjectedFault;
 use heddle_storage::state::levels::LEVEL;
 use heddle_storage::state::maintenance::{self, Job};
 use heddle_storage::state::rows::MemRows;
-use rand::Rng;
-use rand_chacha::ChaCha8Rng;
+use rand::RngExt;
+use rand::rngs::ChaCha8Rng;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -77,7 +77,7 @@ impl SimReplica {
     pub fn start(&mut self, rng: &mut ChaCha8Rng, groups: u32, fault: InjectedFault) -> Result<(), Error> {
         self.run_number += 1;
         // Sometimes lose the catalog, or replace it with an older copy.
-        match rng.gen_range(0..12) {
+        match rng.random_range(0..12) {
             0 => self.rows = Arc::default(),
             1 => {
                 if let Some(old) = self.old_rows.take() {
@@ -99,7 +99,7 @@ impl SimReplica {
             cache_bytes: 24 << 10,
             message_bytes: 600,
             injected_fault: fault,
-            ..CoreConfig::new(self.id, rng.r#gen())
+            ..CoreConfig::new(self.id, rng.random())
         };
         let journal = JournalConfig { segment_bytes: SEGMENT_BYTES, reserve_bytes: 0, in_background: false };
         let disk = Arc::new(self.disk.clone());
@@ -118,7 +118,7 @@ impl SimReplica {
     pub fn power_loss(&mut self, rng: &mut ChaCha8Rng) {
         self.running = None;
         self.disk.power_loss(rng);
-        if rng.gen_bool(0.5) {
+        if rng.random_bool(0.5) {
             self.rows.simulate_power_loss();
         }
     }

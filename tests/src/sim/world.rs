@@ -12,8 +12,8 @@ use heddle_storage::raft::{Envelope, Input, Output};
 use heddle_storage::state::apply::InjectedFault;
 use heddle_storage::state::levels::COLD_ROWS;
 use heddle_storage::state::merge::MergePass;
-use rand::Rng;
-use rand_chacha::ChaCha8Rng;
+use rand::RngExt;
+use rand::rngs::ChaCha8Rng;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher};
 use tokio::sync::oneshot;
@@ -90,13 +90,13 @@ impl World {
     pub fn new(seed: u64, rng: &mut ChaCha8Rng, planted: InjectedFault) -> World {
         let voters = vec![1, 2, 3];
         // Some runs start with replicas of an older release, which are upgraded when they restart.
-        let old = if rng.gen_bool(0.3) { rng.gen_range(1..=3) } else { 0 };
+        let old = if rng.random_bool(0.3) { rng.random_range(1..=3) } else { 0 };
         let replica = |id| SimReplica::new(id, voters.clone());
         let replicas =
             (1..=3).map(|id| if id <= old { replica(id).with_old_release() } else { replica(id) }).collect();
         let mut world = World {
             replicas,
-            groups: rng.gen_range(2..5),
+            groups: rng.random_range(2..5),
             now: 0,
             promised: Promised::default(),
             seen: BTreeMap::new(),
@@ -107,7 +107,7 @@ impl World {
             clock: 0,
             trace: DefaultHasher::new(),
             partitions: vec![],
-            loss: [0.0, 0.01, 0.1][rng.gen_range(0..3)],
+            loss: [0.0, 0.01, 0.1][rng.random_range(0..3)],
             is_quiet: false,
             checks: Checks::default(),
             removed: vec![],
@@ -155,7 +155,7 @@ impl World {
             Ok(()) => {
                 self.exchange_levels(index);
                 let life = self.replicas[index].run_number;
-                self.at(rng.gen_range(1..TICK), Event::Tick(index, life));
+                self.at(rng.random_range(1..TICK), Event::Tick(index, life));
                 self.process_outputs(index, rng);
             }
             Err(Error::Io { .. } | Error::Full { .. }) => {
@@ -200,7 +200,7 @@ impl World {
         if self.replicas[index].running.is_some() {
             self.count_event("crashes");
             self.replicas[index].power_loss(rng);
-            let delay = [20, 200, 2000][rng.gen_range(0..3)];
+            let delay = [20, 200, 2000][rng.random_range(0..3)];
             self.at(delay, Event::Restart(index));
         }
     }
@@ -256,15 +256,15 @@ impl World {
             // The disk is occasionally slow. A full disk is retried after a longer delay.
             let slow = if is_full {
                 80
-            } else if rng.gen_bool(0.02) {
+            } else if rng.random_bool(0.02) {
                 400
             } else {
                 12
             };
-            self.at(rng.gen_range(1..slow), Event::Write(index, life));
+            self.at(rng.random_range(1..slow), Event::Write(index, life));
         }
         if maintains {
-            self.at(rng.gen_range(1..60), Event::Maintain(index, life));
+            self.at(rng.random_range(1..60), Event::Maintain(index, life));
         }
         let found = self.checks.check_replica(&self.replicas, index, self.injected_fault, &mut self.seen);
         found.into_iter().for_each(|message| self.violation(message));
@@ -278,16 +278,16 @@ impl World {
         }
         let to = to as usize - 1;
         let is_cut = self.partitions.contains(&(from, to));
-        if to >= self.replicas.len() || (!self.is_quiet && (is_cut || rng.gen_bool(self.loss))) {
+        if to >= self.replicas.len() || (!self.is_quiet && (is_cut || rng.random_bool(self.loss))) {
             return;
         }
-        let late = if !self.is_quiet && rng.gen_bool(0.03) { 600 } else { 15 };
+        let late = if !self.is_quiet && rng.random_bool(0.03) { 600 } else { 15 };
         let life = self.replicas[to].run_number;
-        if !self.is_quiet && rng.gen_bool(0.02) {
+        if !self.is_quiet && rng.random_bool(0.02) {
             let again = Event::Deliver { to, life, from: from as u64 + 1, envelope: envelope.clone() };
-            self.at(rng.gen_range(1..900), again);
+            self.at(rng.random_range(1..900), again);
         }
-        self.at(rng.gen_range(1..late), Event::Deliver { to, life, from: from as u64 + 1, envelope });
+        self.at(rng.random_range(1..late), Event::Deliver { to, life, from: from as u64 + 1, envelope });
     }
 
     /// Processes events until it is a client's turn, and returns that client's slot. Returns `None`
@@ -383,18 +383,18 @@ impl World {
         if let Some(Err(error)) = proposed {
             self.violation(error.to_string());
         }
-        if rng.gen_bool(0.02) {
+        if rng.random_bool(0.02) {
             // Occasionally run the writer even if nothing is queued. An idle writer then appends a sync
             // marker after its last batch.
             let _ = self.replicas[index].write();
         }
         self.repair_table(index);
-        if self.has_cold_rows && rng.gen_bool(0.1) {
-            self.propose_merges(index, rng.gen_range(0..self.groups));
+        if self.has_cold_rows && rng.random_bool(0.1) {
+            self.propose_merges(index, rng.random_range(0..self.groups));
         }
         self.process_outputs(index, rng);
         // Occasionally the clock stalls or runs fast.
-        let next = match rng.gen_range(0..200) {
+        let next = match rng.random_range(0..200) {
             0 if !self.is_quiet => 20 * TICK,
             1 if !self.is_quiet => 1,
             _ => TICK,
@@ -437,7 +437,7 @@ impl World {
             // replica, but a replica with nothing to write never notices the failure.
             self.replicas[index].disk.recover();
             if self.replicas[index].running.is_none() {
-                self.at(rng.gen_range(1..50), Event::Restart(index));
+                self.at(rng.random_range(1..50), Event::Restart(index));
             }
         }
     }
@@ -446,8 +446,8 @@ impl World {
         if self.is_quiet {
             return;
         }
-        let index = rng.gen_range(0..self.replicas.len());
-        match rng.gen_range(0..15) {
+        let index = rng.random_range(0..self.replicas.len());
+        match rng.random_range(0..15) {
             0..=2 => self.crash(index, rng),
             3 => {
                 for index in 0..self.replicas.len() {
@@ -456,7 +456,7 @@ impl World {
             }
             4 => {
                 self.count_event("links cut in one direction");
-                let other = (index + rng.gen_range(1..self.replicas.len())) % self.replicas.len();
+                let other = (index + rng.random_range(1..self.replicas.len())) % self.replicas.len();
                 self.partitions.push((index, other));
             }
             5 | 14 => {
@@ -464,7 +464,7 @@ impl World {
                 let n = self.replicas.len();
                 for other in (0..n).filter(|other| *other != index) {
                     self.partitions.push((index, other));
-                    if rng.gen_bool(0.7) {
+                    if rng.random_bool(0.7) {
                         self.partitions.push((other, index));
                     }
                 }
@@ -479,12 +479,12 @@ impl World {
             _ => self.change_members(rng),
         }
         // Crashing a busy leader is the fault most likely to expose bugs.
-        if rng.gen_bool(0.3) {
+        if rng.random_bool(0.3) {
             let leads = |r: &SimReplica| r.running.as_ref().is_some_and(|r| r.core.groups()[1].is_leader());
             if let Some(leader) = self.replicas.iter().position(leads) {
                 self.crash(leader, rng);
             }
         }
-        self.at(rng.gen_range(50..900), Event::Fault);
+        self.at(rng.random_range(50..900), Event::Fault);
     }
 }

@@ -11,7 +11,7 @@ use heddle_proto::{Event, Hash, Manifest, RecordingId, v1};
 use heddle_store::{StoreClient, StoreError};
 use heddle_tests::objects::ObjectStore;
 use heddle_tests::{Processes, copy, count, run, seed};
-use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
+use rand::{Rng, RngExt, SeedableRng, rngs::StdRng};
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
@@ -100,8 +100,8 @@ async fn recordings_stay_intact_when_components_are_killed() {
 
     let components = ["replica-1", "replica-2", "replica-3", "node-1", "node-2", "coordinator"];
     for round in 0..count(10, 60) {
-        let lot = format!("lot={}", random.gen_range(0..LOTS));
-        let step = ["push", "push", "pull"][random.gen_range(0..3)];
+        let lot = format!("lot={}", random.random_range(0..LOTS));
+        let step = ["push", "push", "pull"][random.random_range(0..3)];
         let mut command = p.command();
         command.args(["archive", step, "-l", &lot]);
         let transfer = tokio::task::spawn_blocking(move || run(&mut command, b""));
@@ -109,21 +109,21 @@ async fn recordings_stay_intact_when_components_are_killed() {
         let mut command = p.command();
         command
             .arg("archive")
-            .args([&["compact"][..], &["sweep", "--older-than", "0s"]][random.gen_range(0..2)]);
+            .args([&["compact"][..], &["sweep", "--older-than", "0s"]][random.random_range(0..2)]);
         let cleanup = tokio::task::spawn_blocking(move || run(&mut command, b""));
-        tokio::time::sleep(Duration::from_millis(random.gen_range(0..900))).await;
-        let component = components[random.gen_range(0..components.len())];
+        tokio::time::sleep(Duration::from_millis(random.random_range(0..900))).await;
+        let component = components[random.random_range(0..components.len())];
         println!("round {round}: {step} {lot}, kill -9 {component}");
         p.cluster.kill(component).await.unwrap();
-        if random.gen_bool(0.3) {
-            let gone = kept.swap_remove(random.gen_range(0..kept.len()));
+        if random.random_bool(0.3) {
+            let gone = kept.swap_remove(random.random_range(0..kept.len()));
             match p.client.store.delete(gone.id).await {
                 Ok(()) | Err(StoreError::NotFound(_)) => {}
                 Err(error) => panic!("delete {}: {error}", gone.name),
             }
         }
         for _ in 0..3 {
-            kept[random.gen_range(0..kept.len())].assert_intact(&p.client.store).await;
+            kept[random.random_range(0..kept.len())].assert_intact(&p.client.store).await;
         }
         p.cluster.start_component(component).unwrap();
         // Either command may fail, because components are being killed. A later round completes the

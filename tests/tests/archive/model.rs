@@ -18,8 +18,8 @@ mod world;
 
 use expected::Model;
 use heddle_tests::{count, seed};
-use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
@@ -166,10 +166,10 @@ fn plan(random: &mut StdRng, single_steps: u64) -> Vec<Step> {
         // Insert most of the random steps between two episodes (fixed sequences of steps), and some in the
         // middle of an episode.
         let step = *SINGLE_STEPS.choose(random).unwrap();
-        let at = random.gen_range(0..episodes.len());
-        match random.gen_bool(0.1) {
+        let at = random.random_range(0..episodes.len());
+        match random.random_bool(0.1) {
             true => {
-                let position = random.gen_range(0..episodes[at].len());
+                let position = random.random_range(0..episodes[at].len());
                 episodes[at].insert(position, step);
             }
             false => episodes.push(vec![step]),
@@ -237,7 +237,7 @@ impl Model {
             SwapBackupDisk => self.swap_backup_disk().await,
             RefuseDeletes => self.world.google.state().refuses_deletes = true,
             AllowDeletes => self.world.google.state().refuses_deletes = false,
-            Crash => self.world.crash_after = Some(self.random.gen_range(1..40)),
+            Crash => self.world.crash_after = Some(self.random.random_range(1..40)),
         }
     }
 }

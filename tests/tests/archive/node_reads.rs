@@ -14,7 +14,7 @@ use heddle_replay_engine::machine::ReadImage;
 use heddle_store::StoreClient;
 use heddle_tests::objects::ObjectStore;
 use heddle_tests::{CommandOutput, Processes, boot_sector, new_id, page, run, skip, three_replicas, until};
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -325,8 +325,9 @@ async fn image_on_demand_has_the_bytes_of_its_file() {
     let stored = BlockCache::new(store.reading(id)).disk_on_demand(&image).await.unwrap();
     let compare = move || {
         let mut rng = rand::rngs::StdRng::seed_from_u64(2);
-        let random =
-            Vec::from_iter((0..40).map(|_| (rng.gen_range(508 << 20..516 << 20), rng.gen_range(1..200_000))));
+        let random = Vec::from_iter(
+            (0..40).map(|_| (rng.random_range(508 << 20..516 << 20), rng.random_range(1..200_000))),
+        );
         let sequential = (0..80).map(|step| ((508 << 20) + step * 100_000, 100_000));
         for (at, length) in
             random.into_iter().chain(sequential).chain([(3 << 30, 70_000), (bytes - 900, 900)])

@@ -1,13 +1,13 @@
 //! Runs a stand-in for a server outside the cluster, such as a telemetry collector or a token issuer.
 
 use axum::Router;
+use heddle_link::tls::crypto_provider;
 use heddle_tests::{Child, program, run};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
@@ -34,7 +34,7 @@ pub async fn serve(router: Router) -> String {
 /// Starts a TLS proxy in front of the server at the URL `plain`, and returns the proxy's URL.
 pub async fn add_tls(plain: &str, credentials: &Path, requires_client_certificate: bool) -> String {
     let certificate = |name| CertificateDer::from_pem_file(credentials.join(name)).unwrap();
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(crypto_provider());
     let mut roots = RootCertStore::empty();
     roots.add(certificate("ca.pem")).unwrap();
     let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());

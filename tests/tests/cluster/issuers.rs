@@ -8,9 +8,10 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use heddle_link::tls::Credentials;
 use heddle_tests::{page, program, run, until};
-use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use parking_lot::Mutex;
 use rcgen::{KeyPair, date_time_ymd};
+use ring::rand::SystemRandom;
+use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -31,10 +32,14 @@ impl Key {
 
     fn token(&self, issuer: &str) -> String {
         // A component must ignore `jku`, the URL of the key set according to the token itself.
-        let jku = Some(format!("{issuer}/from-token"));
-        let header = Header { kid: Some(self.0.into()), jku, ..Header::new(Algorithm::ES256) };
+        let header = json!({ "alg": "ES256", "kid": self.0, "jku": format!("{issuer}/from-token") });
         let claims = json!({ "iss": issuer, "aud": "heddle", "sub": "job", "exp": u32::MAX });
-        jsonwebtoken::encode(&header, &claims, &EncodingKey::from_ec_der(&self.1.serialize_der())).unwrap()
+        let message = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+        let random = SystemRandom::new();
+        let key =
+            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &self.1.serialize_der(), &random)
+                .unwrap();
+        format!("{message}.{}", URL_SAFE_NO_PAD.encode(key.sign(&random, message.as_bytes()).unwrap()))
     }
 
     /// Returns a key set that contains only this key.

@@ -16,9 +16,9 @@ use heddle_tests::stores::{Store, free_port};
 use heddle_tests::{
     Child, CommandOutput, Processes, count, is_installed, qemu_prefix, root, run, skip, three_replicas, until,
 };
-use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -156,7 +156,7 @@ async fn batch_results_are_correct_when_components_are_killed() {
             false => manifest.build.clone(),
             true => {
                 let (odd, register) = causes[number % causes.len()];
-                let icount = rng.gen_range(500_000..4_500_000) * 2 + odd;
+                let icount = rng.random_range(500_000..4_500_000) * 2 + odd;
                 injected.push((*id, icount));
                 format!("{}+flip:{icount}:{register}:7", manifest.build)
             }
@@ -204,10 +204,10 @@ async fn batch_results_are_correct_when_components_are_killed() {
     while !waiting.is_finished() {
         let component = components.choose(&mut rng).unwrap();
         processes.cluster.kill(component).await.unwrap();
-        tokio::time::sleep(Duration::from_millis(rng.gen_range(50..800))).await;
+        tokio::time::sleep(Duration::from_millis(rng.random_range(50..800))).await;
         processes.cluster.start_component(component).unwrap();
         killed += 1;
-        tokio::time::sleep(Duration::from_millis(rng.gen_range(500..3000))).await;
+        tokio::time::sleep(Duration::from_millis(rng.random_range(500..3000))).await;
     }
     let output = waiting.await.unwrap().expect(3);
     let mut results = lines(&output);
@@ -301,8 +301,8 @@ async fn hunts_locate_faults_in_little_more_than_one_pass() {
     let mut passes = 0.0;
     let mut max_passes = 0.0f64;
     for _ in 0..faults {
-        let icount = rng.gen_range(1_000..instructions - 1_000);
-        let against = format!("+flip:{icount}:x{}:{}", rng.gen_range(5..32), rng.gen_range(0..32));
+        let icount = rng.random_range(1_000..instructions - 1_000);
+        let against = format!("+flip:{icount}:x{}:{}", rng.random_range(5..32), rng.random_range(0..32));
         let report =
             processes.heddle(&["hunt", "long", "--against", &against, "-o", "json"]).await.expect(3).json();
         assert_eq!(report["finding"]["icount"], icount, "{against}: {report}");

@@ -10,7 +10,7 @@ use heddle_tests::gated_guest::{GatedGuest, GatedRecorder};
 use heddle_tests::network::{Network, Quality, Wire};
 use heddle_tests::{Child, CommandOutput, count, new_id, program, seed, until};
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::process::{Command, Stdio};
@@ -34,8 +34,8 @@ enum Fault {
 
 /// Returns a fault that must fail no request.
 fn minor_fault(random: &mut StdRng) -> Fault {
-    let replica = random.gen_range(1..=3);
-    let other = (replica + random.gen_range(0..2)) % 3 + 1;
+    let replica = random.random_range(1..=3);
+    let other = (replica + random.random_range(0..2)) % 3 + 1;
     let all = [
         Fault::Kill(replica),
         Fault::Isolate(replica),
@@ -43,12 +43,12 @@ fn minor_fault(random: &mut StdRng) -> Fault {
         Fault::CutOneWay(replica, other),
         Fault::Cut(RECORDERS, replica),
     ];
-    all[random.gen_range(0..all.len())]
+    all[random.random_range(0..all.len())]
 }
 
 /// Returns faults that a running guest must survive.
 fn outage(random: &mut StdRng) -> Vec<Fault> {
-    match random.gen_range(0..6) {
+    match random.random_range(0..6) {
         0 => vec![Fault::Kill(1), Fault::Kill(2), Fault::Kill(3)],
         1 => vec![Fault::Cut(1, 2), Fault::Cut(2, 3), Fault::Cut(1, 3)],
         2 => vec![Fault::Kill(COORDINATOR), Fault::Kill(NODE)],
@@ -83,8 +83,8 @@ impl Site<'_> {
         self.repair().await;
         let mut rounds = 0;
         while Instant::now() < end || rounds < 2 {
-            let delay = Duration::from_millis(random.gen_range(5..=50));
-            let quality = Quality { bits_per_second: 4e6, delay, loss: random.gen_range(0.0..0.02) };
+            let delay = Duration::from_millis(random.random_range(5..=50));
+            let quality = Quality { bits_per_second: 4e6, delay, loss: random.random_range(0.0..0.02) };
             let (minor, outage) = match rounds {
                 0 => (Fault::Kill(3), vec![Fault::Isolate(RECORDERS)]),
                 1 => (Fault::Cut(1, 2), outage(&mut random)),
@@ -93,7 +93,7 @@ impl Site<'_> {
             eprintln!("round {rounds}: {quality:?}, {minor:?}, then {outage:?}");
             wire.set(quality);
             let mut recorders = self.start_guests(guest, rounds, &mut random);
-            tokio::time::sleep(Duration::from_millis(random.gen_range(0..3000))).await;
+            tokio::time::sleep(Duration::from_millis(random.random_range(0..3000))).await;
             self.inject(minor);
             self.use_every_shard().await;
             if rounds > 0 {
@@ -103,9 +103,9 @@ impl Site<'_> {
             self.repair().await;
 
             outage.iter().for_each(|fault| self.inject(*fault));
-            let length = Duration::from_secs(random.gen_range(2 * LEASE_SECONDS..=count(9, 40)));
+            let length = Duration::from_secs(random.random_range(2 * LEASE_SECONDS..=count(9, 40)));
             let ending = recorders.map(|recorder| {
-                let remaining = length.mul_f64(random.gen_range(0.0..1.2));
+                let remaining = length.mul_f64(random.random_range(0.0..1.2));
                 tokio::spawn(async move {
                     tokio::time::sleep(remaining).await;
                     recorder.release().await

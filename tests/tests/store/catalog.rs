@@ -6,7 +6,7 @@ use heddle_store::StoreClient;
 use heddle_store::wire::{SEARCH_MAX, TrashScope};
 use heddle_tests::{Processes, seed, three_replicas, until};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 use std::collections::BTreeMap;
 use tokio::task::JoinSet;
@@ -24,16 +24,16 @@ type Model = BTreeMap<RecordingId, Expected>;
 async fn add(store: &StoreClient, model: &mut Model, random: &mut StdRng, count: usize) {
     let mut running = JoinSet::new();
     for _ in 0..count {
-        let id = RecordingId(random.r#gen());
+        let id = RecordingId(random.random());
         let expected = Expected {
-            name: if random.gen_bool(0.95) {
+            name: if random.random_bool(0.95) {
                 "common".into()
             } else {
-                format!("rare-{}", random.gen_range(0..4))
+                format!("rare-{}", random.random_range(0..4))
             },
-            suite: random.gen_range(0..3).to_string(),
-            created_unix_ms: random.gen_range(0..500),
-            is_open: random.gen_bool(0.02),
+            suite: random.random_range(0..3).to_string(),
+            created_unix_ms: random.random_range(0..500),
+            is_open: random.random_bool(0.02),
         };
         model.insert(id, expected.clone());
         let Expected { name, suite, created_unix_ms, is_open } = expected;
@@ -64,8 +64,8 @@ async fn add(store: &StoreClient, model: &mut Model, random: &mut StdRng, count:
 async fn change(store: &StoreClient, model: &mut Model, random: &mut StdRng) {
     for _ in 0..20 {
         let (&id, expected) =
-            model.iter_mut().filter(|(_, one)| !one.is_open).nth(random.gen_range(0..500)).unwrap();
-        if random.gen_bool(0.5) {
+            model.iter_mut().filter(|(_, one)| !one.is_open).nth(random.random_range(0..500)).unwrap();
+        if random.random_bool(0.5) {
             expected.suite = "moved".into();
             let set = [("suite".into(), "moved".into())].into();
             store
@@ -93,8 +93,7 @@ async fn check(store: &StoreClient, model: &Model) {
                 && (state.is_empty() || one.is_open)
         };
         let mut expected = Vec::from_iter(model.iter().filter(|(_, one)| matches(one)).map(|(id, _)| *id));
-        let labels =
-            Some(("suite".into(), suite.clone())).filter(|_| !suite.is_empty()).into_iter().collect();
+        let labels = (!suite.is_empty()).then(|| ("suite".into(), suite.clone())).into_iter().collect();
         let search = v1::SearchRequest { name, state, labels, limit: 300, ..Default::default() };
         let v1::SearchRequest { name, state, labels, .. } = search.clone();
         let list = v1::ListRequest { name, state, labels, ..Default::default() };

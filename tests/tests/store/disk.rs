@@ -12,7 +12,7 @@ use heddle_tests::{
     Child, Embedded, append_once, count, is_full, leave_out, new_id, page, program, root, run,
     three_replicas, until,
 };
-use rand::RngCore;
+use rand::Rng;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -179,7 +179,7 @@ async fn archiving_frees_a_full_disk() {
         |line: &str| run(Command::new(program()).arg("--cluster").arg(&home).args(line.split(' ')), b"");
     let drive = dir.path().join("drive");
     let mut random = vec![0; 64 << 20];
-    rand::thread_rng().fill_bytes(&mut random);
+    rand::rng().fill_bytes(&mut random);
     std::fs::write(&drive, random).unwrap();
     heddle(&format!("archive set file:{}", dir.path().join("archive").display())).expect(0);
     // The first three segments fit, and the fourth does not.
@@ -270,7 +270,7 @@ async fn preallocated_segment_stays_writable_on_full_btrfs() {
     // Another file takes all the remaining space.
     let mut ballast = std::fs::File::create(device.path().join("ballast")).unwrap();
     let mut random = vec![0; 1 << 20];
-    rand::thread_rng().fill_bytes(&mut random);
+    rand::rng().fill_bytes(&mut random);
     for piece in [&random[..], &random[..4096]] {
         while std::io::Write::write_all(&mut ballast, piece).and_then(|()| ballast.sync_data()).is_ok() {}
     }
@@ -501,7 +501,7 @@ impl Recording {
 
     fn next_chunk(&mut self) -> Chunk {
         let mut data = vec![0; CHUNK_BYTES];
-        rand::thread_rng().fill_bytes(&mut data);
+        rand::rng().fill_bytes(&mut data);
         let icount = 10 * self.acked.len() as u64;
         let body = Body::Async(AsyncEvent::Char { data });
         self.builder.push(&Event { icount, role: Role::Vcpu, body });

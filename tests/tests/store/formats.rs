@@ -9,7 +9,7 @@ use heddle_tests::formats::mutate::mutate;
 use heddle_tests::formats::{FORMATS, Format};
 use heddle_tests::{count, root};
 use rand::SeedableRng;
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -4,7 +4,7 @@ use heddle_proto::{Body, Chunk, Event, Hash, RecordingId, Role};
 use heddle_store::StoreClient;
 use heddle_tests::stores::free_port;
 use heddle_tests::{Processes, append, chunks, new_id, program, run, until};
-use rand::{RngCore, SeedableRng, rngs::StdRng};
+use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::Value;
 use std::os::unix::fs::FileExt;
 use std::process::Command;

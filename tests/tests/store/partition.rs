@@ -10,8 +10,8 @@ use heddle_tests::network::Network;
 use heddle_tests::workload::Workload;
 use heddle_tests::{Child, append_once, count, new_id, pages, program, seed, until};
 use rand::rngs::StdRng;
-use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::PathBuf;
@@ -65,13 +65,13 @@ async fn rounds(cluster: &Cluster, mut random: StdRng) {
         let start = |shard| Workload::start(new_id_on(shard), &addresses, &mut random);
         let watched: Vec<Workload> = (1..=DEFAULT_SHARDS).map(start).collect();
         more_acked(&watched, 3).await;
-        let leader = *leaders(&store).await.get(&random.gen_range(0..=DEFAULT_SHARDS)).unwrap();
+        let leader = *leaders(&store).await.get(&random.random_range(0..=DEFAULT_SHARDS)).unwrap();
         let follower = *others(leader).choose(&mut random).unwrap();
         let partition = Partition::all(leader, follower)[partitions.pop().unwrap()];
         eprintln!("round {round}: {partition:?}");
         partition.apply(&cluster.network);
         if partition.leaves_majority() {
-            more_acked(&watched, random.gen_range(5..40)).await;
+            more_acked(&watched, random.random_range(5..40)).await;
             let owner = watched[0].id;
             let pages = pages(round, 100);
             // Use a new client each time, so that any replica may be the first one that it tries.

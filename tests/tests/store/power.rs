@@ -13,8 +13,8 @@ use heddle_store::{StoreClient, StoreError};
 use heddle_tests::device::{Device, may_mount};
 use heddle_tests::{append, append_once, chunks, count, new_id, seed, three_replicas, until};
 use rand::rngs::StdRng;
-use rand::seq::SliceRandom;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::seq::IndexedRandom;
+use rand::{Rng, RngExt, SeedableRng};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -62,13 +62,13 @@ async fn power_failure_loses_no_acknowledged_data() {
         })
         .await;
         // This sleep chooses the random moment of the power failure.
-        tokio::time::sleep(Duration::from_micros(random.gen_range(20_000..200_000))).await;
+        tokio::time::sleep(Duration::from_micros(random.random_range(20_000..200_000))).await;
         signal_replicas(&cluster, Signal::STOP);
         let copy = device.copy(dir.path(), "copy");
         // The replicas sent every acknowledgement in the ledger before they were paused, so the copy must
         // contain all of that data.
         let mut expected = ledger.lock().unwrap().clone();
-        expected.retain(|_, written| written.round == round || random.gen_bool(0.1));
+        expected.retain(|_, written| written.round == round || random.random_bool(0.1));
         check_copy(&copy, &before, &expected, &mut random).await;
         drop(copy);
         signal_replicas(&cluster, Signal::CONT);
@@ -310,9 +310,9 @@ fn plan(id: RecordingId, random: &mut StdRng) -> Vec<Operation> {
     let mut events = 0u64;
     let mut last_chunk = Hash::ZERO;
     let mut operations = vec![Operation::Open];
-    for _ in 0..random.gen_range(1..20) {
+    for _ in 0..random.random_range(1..20) {
         let mut batch = vec![];
-        for _ in 0..random.gen_range(1..5) {
+        for _ in 0..random.random_range(1..5) {
             for _ in 0..*SIZES.choose(random).unwrap() {
                 builder.push(&event(events, random.next_u64()));
                 events += 1;
@@ -321,8 +321,8 @@ fn plan(id: RecordingId, random: &mut StdRng) -> Vec<Operation> {
         }
         last_chunk = batch.last().unwrap().id();
         operations.push(Operation::Append(batch));
-        if random.gen_bool(0.15) {
-            let blocks: Vec<_> = (0..random.gen_range(1..20)).map(|_| block(random)).collect();
+        if random.random_bool(0.15) {
+            let blocks: Vec<_> = (0..random.random_range(1..20)).map(|_| block(random)).collect();
             let root = blocks[0].0.to_vec().into();
             let icount = events * 10;
             let digest = vec![7u8; 32].into();
@@ -330,8 +330,8 @@ fn plan(id: RecordingId, random: &mut StdRng) -> Vec<Operation> {
             operations.extend([Operation::PutBlocks(blocks), Operation::AddSnapshot(row)]);
         }
     }
-    if random.gen_bool(0.6) {
-        operations.push(Operation::Seal { events, last_chunk, cut: random.gen_bool(0.3) });
+    if random.random_bool(0.6) {
+        operations.push(Operation::Seal { events, last_chunk, cut: random.random_bool(0.3) });
     }
     operations
 }

@@ -8,7 +8,7 @@ use heddle_storage::journal::{Journal, JournalConfig, bulk_frame};
 use heddle_store::StoreClient;
 use heddle_tests::stores::Stores;
 use heddle_tests::{Child, Processes, copy, new_id, pages, until};
-use rand::RngCore;
+use rand::Rng;
 use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -86,7 +86,7 @@ fn growing_journal_reserves_its_space_and_writes_data_once() {
     // The run of small frames makes the journal write some zeros. The last frame needs several writes.
     for kib in [&[8; 12][..], &[64, 1000, 5000]].concat().repeat(2) {
         let mut data = vec![0; kib << 10];
-        rand::thread_rng().fill_bytes(&mut data);
+        rand::rng().fill_bytes(&mut data);
         stored.push((journal.append(&[bulk_frame(0, data.clone().into())]).unwrap()[0], data));
     }
     let written = written_by_thread() - before;

@@ -4,7 +4,7 @@ use crate::Rows;
 use crate::boot::SHARED_FOLDER;
 use crate::cost::children;
 use anyhow::{Context, Result, ensure};
-use rand::RngCore;
+use rand::Rng;
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixListener;
@@ -79,7 +79,7 @@ fn write_file(dir: &Path, mib: usize) -> Result<()> {
     let mut file = std::fs::File::create(dir.join("folder/file"))?;
     let mut block = vec![0; MIB];
     for _ in 0..mib {
-        rand::thread_rng().fill_bytes(&mut block);
+        rand::rng().fill_bytes(&mut block);
         file.write_all(&block)?;
     }
     Ok(file.sync_all()?)

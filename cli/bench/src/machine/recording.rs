@@ -9,7 +9,7 @@ use crate::peers::installed;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_proto::manifest::Sleep;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::path::Path;
 use std::process::Command;
 
@@ -181,7 +181,7 @@ pub(super) async fn seek(bench: &mut Bench<'_>, cluster: &Path) -> Result<()> {
     let mut random = StdRng::seed_from_u64(0);
     let mut times = vec![];
     for _ in 0..SEEKS {
-        let at = random.gen_range(1..made.icount).to_string();
+        let at = random.random_range(1..made.icount).to_string();
         let mut command = Command::new(crate::heddle());
         command.arg("--cluster").arg(cluster).args(["-o", "json", "state", "sought", "--at", &at]);
         times.push(timed(&mut command)?.0.wall);

@@ -2,7 +2,7 @@
 
 use crate::boot::{Board, NVME, SMP_ARM_VIRT, SMP_PC};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::fmt;
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ impl Variant {
     /// Chooses the settings. `boards` must not be empty.
     pub fn from_seed(seed: u64, boards: &[&'static Board]) -> Variant {
         fn choose<T: Copy>(random: &mut StdRng, values: &[T]) -> T {
-            values[random.gen_range(0..values.len())]
+            values[random.random_range(0..values.len())]
         }
         let random = &mut StdRng::seed_from_u64(seed);
         let mut variant = Variant {
@@ -72,7 +72,7 @@ impl Variant {
             shift: choose(random, &SHIFTS),
             snapshots: choose(random, &[Snapshots::None, Snapshots::Last, Snapshots::Periodic]),
             ending: choose(random, &[Ending::PowerOff, Ending::Until, Ending::Terminate, Ending::Interrupt]),
-            signal_delay: Duration::from_millis(random.gen_range(0..=SIGNAL_DELAY_MAX_MS)),
+            signal_delay: Duration::from_millis(random.random_range(0..=SIGNAL_DELAY_MAX_MS)),
             board: choose(random, boards),
         };
         // Most versions of QEMU cannot save an NVMe controller.

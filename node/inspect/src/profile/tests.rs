@@ -28,13 +28,14 @@ fn random_blocks(rng: &mut StdRng) -> Vec<Block> {
         [Exit::Jump, Exit::Call, Exit::Call, Exit::Call, Exit::Return, Exit::Return, Exit::TrapReturn];
     let block = |index: u32| {
         let start = *[0x100, 0x200, 0x300, 0xff << 56].choose(rng).unwrap();
-        let is_named = rng.gen_bool(0.6);
+        let is_named = rng.random_bool(0.6);
         Block {
             exit: *exits.choose(rng).unwrap(),
-            is_handler: index > 0 && rng.gen_bool(0.15),
-            pc: start + if is_named && rng.gen_bool(0.4) { 0 } else { 8 },
+            is_handler: index > 0 && rng.random_bool(0.15),
+            pc: start + if is_named && rng.random_bool(0.4) { 0 } else { 8 },
             function: if is_named { start } else { NO_FUNCTION },
-            switch: (is_named && rng.gen_bool(0.1)).then(|| (rng.gen_range(0..TASKS), rng.gen_bool(0.2))),
+            switch: (is_named && rng.random_bool(0.1))
+                .then(|| (rng.random_range(0..TASKS), rng.random_bool(0.2))),
         }
     };
     (0..200).map(block).collect()

@@ -571,9 +571,7 @@ impl Ring {
             self.file
                 .read_exact_at(&mut bytes, base + slot * 8)
                 .context("cannot read the ring buffer shared with QEMU")?;
-            marks.extend(
-                bytes.chunks_exact(8).map(|mark| u64::from_ne_bytes(mark.try_into().expect("8 bytes"))),
-            );
+            marks.extend(bytes.as_chunks().0.iter().copied().map(u64::from_ne_bytes));
             at += len;
         }
         Ok((marks, written))

@@ -154,7 +154,7 @@ impl<'f> Qcow2<'f> {
                      too large for a file of {file_bytes} bytes"
                 );
                 let l1 = self.read(l1_offset, l1_entries * 8)?;
-                let l1 = l1.chunks_exact(8).map(|entry| be64(entry, 0)).collect();
+                let l1 = l1.as_chunks().0.iter().copied().map(u64::from_be_bytes).collect();
                 let id =
                     String::from_utf8_lossy(&rest[extra_bytes as usize..][..id_bytes as usize]).into_owned();
                 let guest_bytes = if extra_bytes >= 16 { be64(&rest, 8) } else { self.guest_bytes };
@@ -180,9 +180,9 @@ impl<'f> Qcow2<'f> {
             ensure!(tables_left > 0, "the qcow2 file refers to more L2 tables than it can hold");
             tables_left -= 1;
             let l2 = self.read(l1 & OFFSET, self.cluster)?;
-            for (slot, entry) in l2.chunks_exact(8).enumerate() {
+            for (slot, entry) in l2.as_chunks().0.iter().enumerate() {
                 let index = base + slot as u64;
-                let entry = be64(entry, 0);
+                let entry = u64::from_be_bytes(*entry);
                 if index < first || index >= end {
                     continue;
                 }
@@ -407,7 +407,7 @@ pub fn write(path: &Path, contents: &Contents) -> Result<()> {
     file.write_all_at(&table, refcount_table_at).with_context(context)?;
     let total = layout.next;
     let mut counts = vec![0u8; (blocks * CLUSTER as u64) as usize];
-    counts[..total as usize * 2].chunks_exact_mut(2).for_each(|count| count[1] = 1);
+    counts[..total as usize * 2].as_chunks_mut().0.fill(1u16.to_be_bytes());
     file.write_all_at(&counts, refcount_blocks_at).with_context(context)?;
     Ok(())
 }

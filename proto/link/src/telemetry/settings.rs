@@ -196,7 +196,7 @@ fn header(entry: &str) -> Option<(HeaderName, HeaderValue)> {
         match part.split_at_checked(2).and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest)))
         {
             Some((byte, rest)) => bytes.extend([byte].into_iter().chain(rest.bytes())),
-            None => bytes.extend([b'%'].into_iter().chain(part.bytes())),
+            None => bytes.extend("%".bytes().chain(part.bytes())),
         }
     }
     let mut value = HeaderValue::from_bytes(&bytes).ok()?;

@@ -1,6 +1,7 @@
 //! Reads the PEM files of a credentials directory. Each reader validates its own file, so that one invalid file
 //! does not prevent the others from being used.
 
+use super::crypto_provider;
 use super::{AUTHORITY, CERTIFICATE, KEY, REVOKED, TOKEN};
 use crate::LinkError;
 use crate::pem::{
@@ -12,7 +13,6 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 use tokio_rustls::rustls::client::WebPkiServerVerifier;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateRevocationListDer, UnixTime};
 use tokio_rustls::rustls::server::NoServerSessionStorage;
@@ -122,7 +122,7 @@ impl Files {
 
     /// Builds the client and server configuration.
     pub fn configs(&self, dir: &Path) -> Result<Configs, LinkError> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(crypto_provider());
         let clients =
             WebPkiClientVerifier::builder_with_provider(self.authorities.roots.clone(), provider.clone())
                 .with_crls(self.revocations.lists.clone())
@@ -250,7 +250,7 @@ fn server_verifier(
     authorities: &Arc<RootCertStore>,
     revocations: &[Crl],
 ) -> Result<Arc<WebPkiServerVerifier>, LinkError> {
-    WebPkiServerVerifier::builder_with_provider(authorities.clone(), Arc::new(ring::default_provider()))
+    WebPkiServerVerifier::builder_with_provider(authorities.clone(), Arc::new(crypto_provider()))
         .with_crls(revocations.to_vec())
         .allow_unknown_revocation_status()
         .build()

@@ -42,7 +42,7 @@ pub(crate) enum ChaosAction {
 impl ChaosAction {
     /// Returns the event that stores this action.
     pub(crate) fn to_event(self) -> Body {
-        let data = postcard::to_stdvec(&self).expect("cannot encode a value into memory");
+        let data = postcard::to_vec(&self).expect("cannot encode a value into memory");
         Body::Qemu(QemuEvent::Random { result: ACTION_TAG, data })
     }
 

@@ -4,7 +4,7 @@ use crate::machine::MachineVersion;
 pub use crate::machine::cpu::privilege::Privilege;
 use crate::machine::isa::op::SINK;
 use crate::machine::pmp::Pmp;
-use crate::stored::{Stored, stored};
+use crate::stored::{Malformed, Stored, stored};
 use serde::{Serialize, Serializer};
 use std::ops::{Deref, DerefMut};
 
@@ -253,11 +253,11 @@ impl Stored for Registers {
         self.0[..SINK as usize].to_vec().put(machine, out);
     }
 
-    fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<Registers, postcard::Error> {
+    fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<Registers, Malformed> {
         let values: Vec<u64> = Stored::take(machine, bytes)?;
         let mut registers = [0; REGISTERS];
         if values.len() != SINK as usize {
-            return Err(postcard::Error::DeserializeBadEncoding);
+            return Err(Malformed);
         }
         registers[..SINK as usize].copy_from_slice(&values);
         Ok(Registers(registers))

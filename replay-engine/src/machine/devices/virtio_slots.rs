@@ -17,7 +17,7 @@ use crate::machine::devices::virtio_rng;
 use crate::machine::devices::virtio_rng::VirtioRng;
 use crate::machine::inputs::{CONSOLE_INPUT_BYTES_MAX, CONSOLE_NUMBER, InputCapacity, Port};
 use crate::machine::{BottomHalf, Machine, MachineVersion};
-use crate::stored::Stored;
+use crate::stored::{Malformed, Stored};
 use heddle_proto::QemuEvent;
 use heddle_proto::manifest::{Device, VIRTIO_SLOTS};
 
@@ -50,12 +50,12 @@ impl Stored for VirtioDevice {
         }
     }
 
-    fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<VirtioDevice, postcard::Error> {
+    fn take(machine: MachineVersion, bytes: &mut &[u8]) -> Result<VirtioDevice, Malformed> {
         Ok(match u32::take(machine, bytes)? {
             0 => VirtioDevice::Net(Stored::take(machine, bytes)?),
             1 => VirtioDevice::Rng(Stored::take(machine, bytes)?),
             2 => VirtioDevice::Console(Stored::take(machine, bytes)?),
-            _ => return Err(postcard::Error::DeserializeBadEnum),
+            _ => return Err(Malformed),
         })
     }
 }

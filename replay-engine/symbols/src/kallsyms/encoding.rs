@@ -20,7 +20,7 @@ impl Kallsyms {
             &self.syscall_parameters,
             &self.vmcoreinfo,
         );
-        postcard::to_extend(&fields, vec![]).expect("a vector can always grow")
+        postcard::to_vec(&fields).expect("a vector can always grow")
     }
 
     /// Decodes the result of [`Kallsyms::encode`].

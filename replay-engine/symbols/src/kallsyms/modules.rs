@@ -103,5 +103,5 @@ fn read_symbols(
             file: None,
         })
     };
-    entries.chunks_exact(ELF_SYMBOL_BYTES).filter_map(symbol).collect()
+    entries.as_chunks::<ELF_SYMBOL_BYTES>().0.iter().filter_map(|entry| symbol(entry)).collect()
 }

@@ -5,7 +5,7 @@ use super::model::{DOUBLE, Layout, Operation, SINGLE};
 use super::{LAYOUTS, run_in, seeds};
 use heddle_replay_engine::machine::float::{Double, Environment, Rounding, Single, flag};
 use rand::SeedableRng;
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
 
 const OPERATIONS: [Operation; 6] = [
     Operation::Add,

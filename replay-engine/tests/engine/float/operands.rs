@@ -1,8 +1,8 @@
 //! Generates test operands: special values, and random values that are hard to round.
 
 use super::model::Layout;
-use rand::RngCore;
-use rand_chacha::ChaCha8Rng;
+use rand::Rng;
+use rand::rngs::ChaCha8Rng;
 
 impl Layout {
     /// Returns the bits of `1.fraction * 2^exponent`, or of a subnormal number if the exponent is too small.

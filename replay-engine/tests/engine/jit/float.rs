@@ -9,8 +9,8 @@ use heddle_replay_engine::machine::float::flag;
 use heddle_replay_engine::machine::hart::{Hart, status};
 use heddle_replay_engine::machine::ram::{PAGE, Ram};
 use heddle_replay_engine::machine::{Execution, Machine, NullHost, RAM_BASE};
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt, SeedableRng};
 
 /// Values at and around the limits of the integer types.
 const LIMITS: [f64; 5] = [0.0, 2147483648.0, 4294967296.0, 9223372036854775808.0, 18446744073709551616.0];
@@ -61,7 +61,7 @@ fn float_instructions_give_the_same_results_and_flags() {
     for _ in 0..instructions {
         let instruction = random.float();
         let mut machines = [Execution::Interpreter, EAGER].map(|execution| machine(instruction, execution));
-        for _ in 0..random.rng.gen_range(100..200) {
+        for _ in 0..random.rng.random_range(100..200) {
             let before = hart(&mut random, instruction);
             let native_before = machines[1].native_instructions();
             for machine in &mut machines {

@@ -22,8 +22,8 @@ use heddle_replay_engine::machine::float::flag;
 use heddle_replay_engine::machine::hart::{Hart, Privilege, envcfg, irq, status};
 use heddle_replay_engine::machine::ram::{PAGE, Ram};
 use heddle_replay_engine::machine::{Machine, RAM_BASE};
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt, SeedableRng};
 
 const PAGES: usize = 11;
 const FUNCTIONS: usize = 3 * PAGE;
@@ -49,7 +49,7 @@ const TEMPORARY: [u32; 2] = [6, 12];
 /// Returns a machine that is loaded with the program for `seed`.
 pub fn machine(seed: u64) -> Machine {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
-    let has_floats = rng.gen_ratio(1, 3);
+    let has_floats = rng.random_ratio(1, 3);
     let mode = [Privilege::Machine, Privilege::Supervisor, Privilege::User][seed as usize % 3];
     let mut program = Program { random: Generator { rng, has_floats }, mode };
     let mut memory = vec![0; PAGES * PAGE];
@@ -99,7 +99,7 @@ impl Program {
             hart.x[pointer as usize] = DATA + u64::from(2048 + 8 * self.random.below(600) + alias);
         }
         for (number, register) in hart.f.iter_mut().enumerate() {
-            let value = self.random.rng.gen_range(-100.0..100.0);
+            let value = self.random.rng.random_range(-100.0..100.0);
             let single = u64::from((value as f32).to_bits()) | u64::MAX << 32;
             *register = if number < 16 { f64::to_bits(value) } else { single };
         }

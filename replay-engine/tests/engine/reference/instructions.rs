@@ -4,9 +4,9 @@
 use super::compressed::expand;
 use super::encoding::opcode::*;
 use super::encoding::{i_type, r_type, s_type, u_type};
-use rand::Rng;
-use rand::seq::SliceRandom;
-use rand_chacha::ChaCha8Rng;
+use rand::RngExt;
+use rand::rngs::ChaCha8Rng;
+use rand::seq::IndexedRandom;
 
 /// The registers that point into memory and serve as the base of most accesses. Compressed instructions can
 /// use x8, x9 and the stack pointer.
@@ -132,7 +132,7 @@ pub struct Generator {
 
 impl Generator {
     pub fn below(&mut self, bound: u32) -> u32 {
-        self.rng.gen_range(0..bound)
+        self.rng.random_range(0..bound)
     }
 
     /// Returns `true` with probability `1 / times`.
@@ -314,7 +314,7 @@ impl Generator {
     /// Returns a compressed instruction that does not jump.
     pub fn compressed(&mut self) -> u16 {
         loop {
-            let half: u16 = self.rng.r#gen();
+            let half: u16 = self.rng.random();
             if expand(half).is_some_and(|w| is_straight_line(w) && (self.has_floats || !is_float_access(w))) {
                 return half;
             }
@@ -324,7 +324,7 @@ impl Generator {
     /// Returns random bits with an opcode that does not jump. The result is rarely a legal instruction.
     pub fn wild(&mut self) -> u32 {
         loop {
-            let w = self.rng.r#gen::<u32>() & !0b111_1111 | self.one_of(&WILD);
+            let w = self.rng.random::<u32>() & !0b111_1111 | self.one_of(&WILD);
             if is_straight_line(w) {
                 return w;
             }

@@ -19,9 +19,9 @@ use super::floats::BOX;
 use super::instructions::{COUNTERS, Generator, HANDLERS, POINTERS, halves};
 use super::interpreter::{BASE, Interpreter};
 use crate::float::model::{DOUBLE, SINGLE};
-use rand::Rng;
-use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::SeedableRng;
+use rand::RngExt;
+use rand::SeedableRng;
+use rand::rngs::ChaCha8Rng;
 
 pub const RAM_BYTES: usize = 16 << 10;
 const PAGE: usize = 4096;
@@ -34,7 +34,7 @@ pub const MEPC: u32 = 0x341;
 /// Returns an interpreter that is loaded with the program for `seed`.
 pub fn program(seed: u64) -> Interpreter {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
-    let has_floats = rng.r#gen();
+    let has_floats = rng.random();
     let generator = Generator { rng, has_floats };
     if seed % 4 == 0 { unstructured(generator) } else { structured(generator) }
 }
@@ -149,7 +149,7 @@ impl Generator {
     pub fn registers(&mut self) -> [u64; 32] {
         let mut x = [0; 32];
         for x in &mut x[1..] {
-            let value: u64 = self.rng.r#gen();
+            let value: u64 = self.rng.random();
             *x = match self.below(8) {
                 0 | 1 => value,
                 2 => value as i32 as u64,
@@ -169,7 +169,7 @@ impl Generator {
             let doubles = DOUBLE.operands(&mut self.rng);
             let singles = SINGLE.operands(&mut self.rng);
             let mut put = |bytes: &[u8]| {
-                let at = self.rng.gen_range(0..data.len() / 8) * 8;
+                let at = self.rng.random_range(0..data.len() / 8) * 8;
                 data[at..at + bytes.len()].copy_from_slice(bytes);
             };
             doubles.iter().for_each(|bits| put(&bits.to_le_bytes()));
@@ -300,7 +300,7 @@ impl Generator {
             0 | 1 => halves(b_type(offset, rs2, rs1, funct3)).to_vec(),
             2 => halves(j_type(offset, link)).to_vec(),
             3 => halves(i_type(offset, self.one_of(&POINTERS), 0, link, JALR)).to_vec(),
-            4 => vec![self.rng.r#gen::<u16>() & self.one_of(&[!0b01u16, !0b10])],
+            4 => vec![self.rng.random::<u16>() & self.one_of(&[!0b01u16, !0b10])],
             5 if self.one_in(4) => self.trap(),
             _ => self.straight(),
         }

@@ -40,7 +40,7 @@ impl Service {
     pub(super) fn open(scheme: &str, bucket: &str, prefix: String) -> Result<Service> {
         // Ignore the result, because this fails only if the process has already installed a TLS crypto
         // provider.
-        let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+        let _ = heddle_link::tls::crypto_provider().install_default();
         let url = format!("{scheme}://{bucket}");
         let read_timeout = timeout()?;
         check_environment(scheme).with_context(|| format!("cannot open {url}"))?;

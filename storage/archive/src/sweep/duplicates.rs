@@ -13,7 +13,7 @@ use crate::names::Name;
 use crate::objects::Objects;
 use anyhow::Result;
 use heddle_proto::Hash;
-use rand::seq::SliceRandom;
+use rand::seq::IndexedRandom;
 use std::collections::{HashMap, HashSet};
 
 /// The maximum number of objects that one sweep examines, because it must download them. They are chosen at
@@ -27,8 +27,7 @@ impl Sweep<'_> {
         orphans: &[&ListedObject],
         entries: &Entries,
     ) -> Result<HashSet<Name>> {
-        let chosen: Vec<&&ListedObject> =
-            orphans.choose_multiple(&mut rand::thread_rng(), EXAMINED_MAX).collect();
+        let chosen: Vec<&&ListedObject> = orphans.sample(&mut rand::rng(), EXAMINED_MAX).collect();
         let bucket = &self.archive.bucket;
         let mut examined = vec![];
         for orphan in chosen {

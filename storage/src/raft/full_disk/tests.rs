@@ -13,8 +13,8 @@ use crate::state::maintenance::{self, Job};
 use crate::state::rows::MemRows;
 use crate::state::schema::{BlockRow, Key};
 use heddle_proto::{Hash, RecordingId};
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -122,7 +122,7 @@ impl Cluster {
     }
 
     fn start(&mut self, id: u64) {
-        let replica = Replica::open(id, self.disks[id as usize - 1].clone(), self.rng.r#gen());
+        let replica = Replica::open(id, self.disks[id as usize - 1].clone(), self.rng.random());
         self.running.insert(id, replica);
     }
 
@@ -150,11 +150,11 @@ impl Cluster {
                 replica.core.propose_members(&IDS.map(|id| (id, format!("replica-{id}"))).into()).unwrap();
             }
             replica.stall_ticks = replica.stall_ticks.saturating_sub(1);
-            if self.rng.gen_ratio(1, 200) {
-                replica.stall_ticks = self.rng.gen_range(1..40);
+            if self.rng.random_ratio(1, 200) {
+                replica.stall_ticks = self.rng.random_range(1..40);
             }
             replica.writer.journal.write_sync_marker().unwrap();
-            if self.rng.gen_ratio(1, 4) && replica.stall_ticks == 0 && replica.writer.is_idle() {
+            if self.rng.random_ratio(1, 4) && replica.stall_ticks == 0 && replica.writer.is_idle() {
                 replica.maintain();
             }
         }
@@ -273,11 +273,11 @@ fn block_of(recording: u8, block: u8) -> (Hash, Vec<u8>) {
 
 /// Records faster than the disks allow, with replica 2 down for a while. Returns the recordings that are not deleted.
 fn overload(cluster: &mut Cluster) -> VecDeque<Recording> {
-    let down_at = cluster.rng.gen_range(2..16);
-    let up_at = down_at + cluster.rng.gen_range(1..16);
-    let pause_at = cluster.rng.gen_range(1..28);
-    let deletion_pause = pause_at..pause_at + cluster.rng.gen_range(0..40);
-    let window = cluster.rng.gen_range(1..36);
+    let down_at = cluster.rng.random_range(2..16);
+    let up_at = down_at + cluster.rng.random_range(1..16);
+    let pause_at = cluster.rng.random_range(1..28);
+    let deletion_pause = pause_at..pause_at + cluster.rng.random_range(0..40);
+    let window = cluster.rng.random_range(1..36);
     let mut recordings = VecDeque::new();
     for number in 0..36 {
         if number == down_at {
@@ -287,7 +287,7 @@ fn overload(cluster: &mut Cluster) -> VecDeque<Recording> {
             cluster.start(2);
         }
         let end = cluster.now + SECOND_TICKS * 3 / 2;
-        let mut recording = Recording { number, group: cluster.rng.gen_range(1..=SHARDS), blocks: 0 };
+        let mut recording = Recording { number, group: cluster.rng.random_range(1..=SHARDS), blocks: 0 };
         while recording.blocks < 30 && cluster.now < end {
             cluster.extend(&mut recording, window);
         }
@@ -306,7 +306,7 @@ fn every_replica_recovers_from_an_overload_once_data_is_deleted() {
     let count = if std::env::var_os("HEDDLE_FULL").is_some() { 20 } else { 2 };
     for seed in 0..count {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let mut cluster = Cluster::new(seed, IDS.map(|_| 600 + rng.gen_range(0..=seed % 2 * 200)));
+        let mut cluster = Cluster::new(seed, IDS.map(|_| 600 + rng.random_range(0..=seed % 2 * 200)));
         let mut unwanted = overload(&mut cluster);
         let mut newest = unwanted.split_off(unwanted.len() - 3);
         let new = |group| Recording { number: 100 + group as u8, group, blocks: 0 };

@@ -5,8 +5,8 @@ use crate::journal::disk::Directory;
 use crate::journal::{Journal, JournalConfig, bulk_frame};
 use crate::state::apply::InjectedFault;
 use crate::state::rows::MemRows;
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt, SeedableRng};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
@@ -101,7 +101,7 @@ fn key(number: u32) -> String {
 
 /// Returns a value that does not compress. Few are too large for a table.
 fn value(random: &mut ChaCha8Rng) -> Vec<u8> {
-    let mut value = vec![0; if random.gen_bool(0.01) { 20_000 } else { random.gen_range(0..2000) }];
+    let mut value = vec![0; if random.random_bool(0.01) { 20_000 } else { random.random_range(0..2000) }];
     random.fill(&mut value[..]);
     value
 }
@@ -117,9 +117,9 @@ fn delayed_and_competing_merges_preserve_all_rows() {
         let mut group = Group::new();
         let mut leaders = [(MergePass::new(0), None), (MergePass::new(0), None)];
         for step in 0..120 {
-            let (pass, pending) = &mut leaders[random.gen_range(0..2)];
-            let first = random.gen_range(0..KEYS);
-            match (random.gen_range(0..10), pending.take()) {
+            let (pass, pending) = &mut leaders[random.random_range(0..2)];
+            let first = random.random_range(0..KEYS);
+            match (random.random_range(0..10), pending.take()) {
                 (0..=4, Some(merge)) => {
                     refusals += usize::from(group.apply(merge).unwrap() != CommandOutcome::Done)
                 }
@@ -129,7 +129,7 @@ fn delayed_and_competing_merges_preserve_all_rows() {
                 },
                 (action, merge) => {
                     *pending = merge;
-                    let put = |_| (key(random.gen_range(0..KEYS)), value(&mut random));
+                    let put = |_| (key(random.random_range(0..KEYS)), value(&mut random));
                     match action {
                         5 => group.flush(),
                         6 => group.write(BTreeMap::new(), (first..first + 150).map(key).collect()).unwrap(),

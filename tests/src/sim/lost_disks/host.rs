@@ -5,8 +5,8 @@ use heddle_storage::raft::admission::{Admission, Introduction, Relation, Standin
 use heddle_storage::raft::{Core, survivor};
 use heddle_storage::state::apply::InjectedFault;
 use heddle_storage::state::schema::DesiredState;
-use rand::Rng;
-use rand_chacha::ChaCha8Rng;
+use rand::RngExt;
+use rand::rngs::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of Raft groups on each replica.
@@ -30,7 +30,7 @@ pub struct Host {
 impl Host {
     /// Starts a replica on an empty disk. Without `founders`, it joins a cluster.
     pub fn new(id: u64, founders: Vec<u64>, fault: InjectedFault, rng: &mut ChaCha8Rng) -> Host {
-        let own = Introduction::of_old_release(id, rng.r#gen());
+        let own = Introduction::of_old_release(id, rng.random());
         let mut host = Host {
             replica: SimReplica::new(id, founders.clone()),
             admission: Admission::new(own, &[], BTreeMap::new(), 0, fault),
@@ -55,7 +55,7 @@ impl Host {
     pub fn stop(&mut self, rng: &mut ChaCha8Rng) {
         self.replica.power_loss(rng);
         self.connected.clear();
-        self.process = rng.r#gen();
+        self.process = rng.random();
     }
 
     pub fn restart(&mut self, rng: &mut ChaCha8Rng) {
@@ -71,7 +71,7 @@ impl Host {
     pub fn set_standing(&mut self, standing: Standing, rng: &mut ChaCha8Rng) {
         let own = Introduction { standing, ..self.admission.own() };
         let known = self.admission.incarnations().clone();
-        self.admission = Admission::new(own, &self.founders, known, rng.r#gen(), self.fault);
+        self.admission = Admission::new(own, &self.founders, known, rng.random(), self.fault);
     }
 
     /// Answers a greeting for the replica `to`, as the transport does.
@@ -95,17 +95,17 @@ impl Host {
     pub fn recover(&mut self, rng: &mut ChaCha8Rng) {
         let old = self.admission.own();
         let own = Introduction {
-            incarnation: rng.r#gen(),
-            standing: Standing::Named(rng.r#gen()),
+            incarnation: rng.random(),
+            standing: Standing::Named(rng.random()),
             predecessor: Some(old.incarnation),
             ..old
         };
         self.admission = Admission::new(own, &[], BTreeMap::new(), 0, self.fault);
-        for attempts_left in (0..rng.gen_range(1..4)).rev() {
+        for attempts_left in (0..rng.random_range(1..4)).rev() {
             self.restart(rng);
             let mut running = self.replica.running.take().unwrap();
             if attempts_left > 0 {
-                self.replica.disk.fail_after(rng.gen_range(0..=2 * (GROUPS + 1)));
+                self.replica.disk.fail_after(rng.random_range(0..=2 * (GROUPS + 1)));
             }
             let recovered =
                 survivor::make_sole_member(running.core, &mut running.writer.journal, "survivor", |_| {

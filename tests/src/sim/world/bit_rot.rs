@@ -13,8 +13,8 @@ use heddle_storage::error::Error;
 use heddle_storage::journal::{FRAME_BYTES, FrameKind, Location};
 use heddle_storage::repair::reader;
 use heddle_storage::state::schema::journal_locations;
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
 /// One in this many seeds injects bit rot.
@@ -43,8 +43,8 @@ impl BitRot {
     /// Returns the bit rot state for a seed, or `None` if the seed injects no bit rot.
     pub(super) fn for_seed(seed: u64) -> Option<BitRot> {
         let mut rng = ChaCha8Rng::seed_from_u64(!seed);
-        let victim = rng.gen_range(0..3);
-        let is_data_only = rng.gen_bool(0.5);
+        let victim = rng.random_range(0..3);
+        let is_data_only = rng.random_bool(0.5);
         (seed % SEEDS == SEEDS - 1).then_some(BitRot {
             rng,
             victim,
@@ -65,8 +65,8 @@ impl World {
     /// failed. Returns the delay until the next step.
     pub(super) fn rot(&mut self, rng: &mut ChaCha8Rng) -> u64 {
         let Some(rot) = &mut self.rot else { return UNTIL };
-        let delay = rot.rng.gen_range(100..1000);
-        let is_scrubbed = rot.rng.gen_bool(0.3);
+        let delay = rot.rng.random_range(100..1000);
+        let is_scrubbed = rot.rng.random_bool(0.3);
         if let Some(lost) = self.removed.first().copied() {
             self.replace(lost, rng);
             return delay;
@@ -91,17 +91,17 @@ impl World {
         for part in synced_parts(disk) {
             kinds.entry((part.kind, part.is_data)).or_default().push(part);
         }
-        if rot.is_data_only || rot.rng.gen_bool(0.5) {
+        if rot.is_data_only || rot.rng.random_bool(0.5) {
             let is_bulk = |kind: u8| kind == FrameKind::Entry as u8 || kind == FrameKind::Bulk as u8;
             kinds.retain(|(kind, is_data), _| *is_data && is_bulk(*kind));
         }
         if kinds.is_empty() {
             return;
         }
-        let nth = rot.rng.gen_range(0..kinds.len());
+        let nth = rot.rng.random_range(0..kinds.len());
         let Some(parts) = kinds.into_values().nth(nth) else { return };
-        let part = &parts[rot.rng.gen_range(0..parts.len())];
-        let at = rot.rng.gen_range(part.from..part.to);
+        let part = &parts[rot.rng.random_range(0..parts.len())];
+        let at = rot.rng.random_range(part.from..part.to);
         disk.corrupt(&part.file, at, &mut rot.rng);
         rot.has_started = true;
         self.count_event("bit rot injections");

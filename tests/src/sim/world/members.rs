@@ -7,8 +7,8 @@ use bytes::Bytes;
 use heddle_storage::raft::Input;
 use heddle_storage::state::command::{Command, Proposal};
 use heddle_storage::state::schema::DesiredState;
-use rand::Rng;
-use rand_chacha::ChaCha8Rng;
+use rand::RngExt;
+use rand::rngs::ChaCha8Rng;
 use tokio::sync::oneshot;
 
 impl World {
@@ -19,9 +19,9 @@ impl World {
             self.count_event("replicas added");
             self.add_replica(rng);
             (4, DesiredState::Member)
-        } else if rng.gen_bool(0.5) {
-            (rng.gen_range(1..=3), DesiredState::Drained)
-        } else if rng.gen_bool(0.5) || self.rot.is_some() {
+        } else if rng.random_bool(0.5) {
+            (rng.random_range(1..=3), DesiredState::Drained)
+        } else if rng.random_bool(0.5) || self.rot.is_some() {
             // Never remove a replica if this simulation injects bit rot. The bit rot may destroy a second
             // replica, which could leave too few.
             (4, DesiredState::Member)

@@ -67,7 +67,7 @@ impl Model {
         // Restoring an old deletion lease (in `rounds/`) would only make the next command wait for it to
         // expire.
         let keys = state.deleted.keys().filter(|key| !key.contains("/rounds/")).cloned();
-        for key in keys.choose_multiple(&mut self.random, count.min(state.deleted.len())) {
+        for key in keys.sample(&mut self.random, count.min(state.deleted.len())) {
             let bytes = state.deleted.remove(&key).unwrap();
             state.objects.entry(key).or_insert(bytes);
         }

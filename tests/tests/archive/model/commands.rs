@@ -6,12 +6,12 @@ use super::world::{ARCHIVE, ARCHIVE_URL, BACKUP_URL};
 use heddle_archive::format::labels_of;
 use heddle_archive::objects::Objects;
 use heddle_tests::Embedded;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 impl Model {
     pub async fn record(&mut self) {
-        let guest = self.random.gen_range(0..2);
+        let guest = self.random.random_range(0..2);
         self.record_guest(guest).await;
     }
 
@@ -45,7 +45,7 @@ impl Model {
     pub async fn push(&mut self) {
         let Some((index, name)) = self.choose() else { return };
         let arguments = ["archive", "push", &name, "--keep-here"];
-        let length = if self.random.gen_bool(0.3) { 4 } else { 3 };
+        let length = if self.random.random_bool(0.3) { 4 } else { 3 };
         if self.succeeds(index, &arguments[..length]).await {
             self.in_archive.insert(index);
             self.held_in_archive.extend(self.held_in_cluster.get(&index));
@@ -58,7 +58,7 @@ impl Model {
     }
 
     pub async fn label(&mut self) {
-        let label = format!("note={}", self.random.r#gen::<u16>());
+        let label = format!("note={}", self.random.random::<u16>());
         self.set_label(&label).await;
     }
 
@@ -155,7 +155,7 @@ impl Model {
         // Policies keep deleted recordings, so both kinds of sweep occur.
         arguments.push("--grace=0s");
         arguments.extend(self.needs_backup_takeover.then_some("--take-over"));
-        arguments.extend(self.random.gen_bool(0.3).then_some("--verify"));
+        arguments.extend(self.random.random_bool(0.3).then_some("--verify"));
         let Some(output) = self.world.heddle(&arguments).await else { return };
         self.needs_backup_takeover = false;
         // A damaged recording must not prevent the other recordings from being backed up.

@@ -7,7 +7,7 @@ use heddle_archive::format::labels_of;
 use heddle_archive::objects::Objects;
 use heddle_proto::manifest::HOLD;
 use heddle_proto::trash::is_in_trash;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,7 +84,7 @@ impl Model {
     /// Chooses a recording of the cluster, most often the newest. Returns its index and name.
     pub fn choose(&mut self) -> Option<(usize, String)> {
         let listed = &self.in_cluster - &self.in_trash;
-        let newest = listed.last().filter(|_| self.random.gen_bool(0.7));
+        let newest = listed.last().filter(|_| self.random.random_bool(0.7));
         let index = *newest.or_else(|| listed.iter().choose(&mut self.random))?;
         Some((index, self.recordings[index].name.clone()))
     }

@@ -9,8 +9,8 @@ use heddle_link::clock::unix_ms;
 use heddle_proto::policy::Run;
 use heddle_proto::trash::TrashMark;
 use heddle_tests::until;
-use rand::Rng;
-use rand::seq::{IteratorRandom, SliceRandom};
+use rand::RngExt;
+use rand::seq::{IndexedRandom, IteratorRandom};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -171,6 +171,6 @@ impl Model {
 
     /// Returns the grace period for a rule's deletion: none, or the default.
     pub fn choose_grace(&mut self) -> &'static str {
-        if self.random.gen_bool(0.5) { "0s" } else { "14d" }
+        if self.random.random_bool(0.5) { "0s" } else { "14d" }
     }
 }

@@ -7,7 +7,7 @@ use heddle_store::StoreClient;
 use heddle_tests::device::{Device, may_mount};
 use heddle_tests::objects::ObjectStore;
 use heddle_tests::{boot_sector, is_full, leave_out, skip, three_replicas, until};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use serde_json::Value;
 use std::path::Path;
 use std::time::Duration;

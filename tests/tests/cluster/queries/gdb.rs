@@ -3,8 +3,8 @@
 use super::{Workspace, hex, icount, line_of};
 use heddle_tests::gdb::{Session, icounts, values};
 use heddle_tests::{is_installed, seed, skip};
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt, SeedableRng};
 
 const PLACES: usize = 50;
 const ARCHITECTURE: &str = "set architecture riscv:rv64";
@@ -26,11 +26,11 @@ fn last_write_agrees_with_a_reverse_watchpoint() {
     assert!(workspace.catalog("guest", "snapshots") >= 2);
 
     let mut random = ChaCha8Rng::seed_from_u64(seed());
-    let cells: Vec<u32> = (0..PLACES).map(|_| random.gen_range(0..256)).collect();
+    let cells: Vec<u32> = (0..PLACES).map(|_| random.random_range(0..256)).collect();
     let mut steps = vec![];
     for (milestone, cell) in cells.iter().enumerate() {
         // Each place is a random distance after a milestone, because gdb steps too slowly to cover the whole run.
-        let distance: u32 = random.gen_range(1..=60);
+        let distance: u32 = random.random_range(1..=60);
         let script = format!(
             "watch milestones[{milestone}];continue;delete;stepi {distance};monitor icount;p/x cells[{cell}];\
              watch cells[{cell}];reverse-continue;delete;monitor icount;p/x $pc"

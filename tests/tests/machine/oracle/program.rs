@@ -20,10 +20,10 @@
 use super::encoding::{Item, Jump, csr, halves, immediate, patched, register, store, words};
 use heddle_replay_engine::machine::isa::decode::decode;
 use heddle_replay_engine::machine::isa::disasm::disassemble;
-use rand::Rng;
-use rand::seq::SliceRandom;
-use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::SeedableRng;
+use rand::RngExt;
+use rand::SeedableRng;
+use rand::rngs::ChaCha8Rng;
+use rand::seq::IndexedRandom;
 
 /// The address of the code.
 pub const CODE: u64 = 0x8000_0000;
@@ -164,7 +164,7 @@ struct Generator {
 
 impl Generator {
     fn below(&mut self, bound: u64) -> u64 {
-        self.rng.gen_range(0..bound)
+        self.rng.random_range(0..bound)
     }
 
     fn one_of<T: Copy>(&mut self, choices: &[T]) -> T {
@@ -197,7 +197,7 @@ impl Generator {
     }
 
     fn integer(&mut self) -> u64 {
-        let value: u64 = self.rng.r#gen();
+        let value: u64 = self.rng.random();
         match self.below(6) {
             0 => self.one_of(&[0, 1, u64::MAX, 1 << 63, i64::MAX as u64, 1 << 31, 0xffff_ffff, 0x7fff_ffff]),
             1 => value as i32 as u64,
@@ -208,7 +208,7 @@ impl Generator {
     }
 
     fn double(&mut self) -> u64 {
-        let value: u64 = self.rng.r#gen();
+        let value: u64 = self.rng.random();
         match self.below(4) {
             0 => self.one_of(&DOUBLES),
             // Choose a value near 1, so that sums cancel and products do not overflow.
@@ -219,7 +219,7 @@ impl Generator {
     }
 
     fn single(&mut self) -> u32 {
-        let value: u32 = self.rng.r#gen();
+        let value: u32 = self.rng.random();
         match self.below(4) {
             0 => self.one_of(&SINGLES),
             1 => value & 0x807f_ffff | (127 - 16 + (value >> 23 & 31)) << 23,
@@ -340,7 +340,7 @@ impl Generator {
         let at = self.pointers[n] as i64;
         let low = (-at).max(-2048);
         let high = (DATA_BYTES as i64 - size as i64 - at).min(2047);
-        let mut offset = self.rng.gen_range(low..=high);
+        let mut offset = self.rng.random_range(low..=high);
         if self.below(4) != 0 {
             // Aligning the offset aligns the access and keeps it in range, because the pointers and the
             // area's end are aligned.
@@ -433,10 +433,10 @@ impl Generator {
 
     fn compressed_item(&mut self) -> Item {
         let rd = self.target_not_zero();
-        let rs2 = self.rng.gen_range(1..32);
+        let rs2 = self.rng.random_range(1..32);
         let short = self.short_target();
         let other = self.below(8) as u32;
-        let imm = self.rng.gen_range(1..64u32);
+        let imm = self.rng.random_range(1..64u32);
         let double = self.below(16) as u32;
         // Encodes a 6-bit immediate into its two fields.
         let six = |imm: u32| (imm & 32) << 7 | (imm & 31) << 2;

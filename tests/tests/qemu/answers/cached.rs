@@ -2,9 +2,9 @@
 
 use super::{AARCH64, BUILTIN, Board, CORTEX_M, Guest, X86_64};
 use heddle_tests::{CommandOutput, count, run, seed};
-use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
 use std::path::PathBuf;
 
 const VARIABLES: [&str; 6] = ["byte0", "byte1", "half", "word", "wide", "table"];
@@ -27,10 +27,10 @@ fn program(rng: &mut ChaCha8Rng) -> String {
     source += "void run(void) {\n";
     for _ in 0..14 {
         let times = [1, 1, 2, 9, 200].choose(rng).unwrap();
-        let function = rng.gen_range(0..FUNCTIONS);
+        let function = rng.random_range(0..FUNCTIONS);
         source += &format!(
             "spin(); for (int n = 0; n < {times}; n++) f{function}(n + {});\n",
-            rng.gen_range(0..40)
+            rng.random_range(0..40)
         );
     }
     source + "if (busy < 0) never(); finish(); }"
@@ -39,18 +39,19 @@ fn program(rng: &mut ChaCha8Rng) -> String {
 fn question(rng: &mut ChaCha8Rng, end: u64) -> String {
     let variable = [&VARIABLES[..], &["unused", "word+2:1", "table+4:8", "table+100:4"]].concat();
     let variable = variable.choose(rng).unwrap();
-    let subject = match rng.gen_range(0..10) {
-        0 => return format!("state guest --at f{} --memory {variable}", rng.gen_range(0..FUNCTIONS)),
+    let subject = match rng.random_range(0..10) {
+        0 => return format!("state guest --at f{} --memory {variable}", rng.random_range(0..FUNCTIONS)),
         1 => format!("reads {variable}"),
         2 => format!("calls {}", ["never", "spin"].choose(rng).unwrap()),
-        3 => format!("calls f{}", rng.gen_range(0..FUNCTIONS)),
-        4..6 => format!("calls f{} --no-values", rng.gen_range(0..FUNCTIONS)),
+        3 => format!("calls f{}", rng.random_range(0..FUNCTIONS)),
+        4..6 => format!("calls f{} --no-values", rng.random_range(0..FUNCTIONS)),
         _ => format!("writes {variable}"),
     };
     let limit = ["", "--first", "--last", "--last", "--last --limit 2"].choose(rng).unwrap();
     let range = [String::new(), String::new(), "--after".into(), "--before".into()];
     let range = range.choose(rng).filter(|option| !option.is_empty());
-    let range = range.map(|option| format!("{option} {}", rng.gen_range(end / 4..end))).unwrap_or_default();
+    let range =
+        range.map(|option| format!("{option} {}", rng.random_range(end / 4..end))).unwrap_or_default();
     format!("query guest {subject} {limit} {range}")
 }
 

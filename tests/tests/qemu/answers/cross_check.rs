@@ -2,8 +2,8 @@
 
 use super::{AARCH64, BUILTIN, Board, CORTEX_M, Guest, RISCV32, X86_64, functions, number, sources};
 use heddle_tests::{count, seed};
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
@@ -52,21 +52,21 @@ fn check(board: Board, cause: &str, address: u64) {
         assert_eq!(writes.len(), 6);
         let interrupts = guest.hits("traps --after run");
         for _ in 0..count(1, 10) {
-            let at = random.gen_range(number(&writes[0]["icount"]) + 2..number(&writes[5]["icount"]));
+            let at = random.random_range(number(&writes[0]["icount"]) + 2..number(&writes[5]["icount"]));
             check_last_write(&guest, at);
             check_backtrace(&guest, at, &stacks, &interrupts);
-            let tick = &ticks[random.gen_range(1..ticks.len() - 1)];
+            let tick = &ticks[random.random_range(1..ticks.len() - 1)];
             check_place(&guest, tick);
             check_backtrace(
                 &guest,
-                number(&tick["icount"]) + random.gen_range(0..5000),
+                number(&tick["icount"]) + random.random_range(0..5000),
                 &stacks,
                 &interrupts,
             );
         }
         check_fault(&guest, cause, address);
         if has_snapshots {
-            let after = random.gen_range(number(&writes[0]["icount"])..number(&writes[2]["icount"]));
+            let after = random.random_range(number(&writes[0]["icount"])..number(&writes[2]["icount"]));
             check_profile_of_range(&guest, after..number(&ticks[ticks.len() - 1]["icount"]), &ticks);
         }
     }

@@ -1,8 +1,8 @@
 //! Generates a case: the images, the drives, the guest's requests, the monitor commands and the ending.
 
-use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 const MIB: u32 = 2048;
@@ -146,21 +146,21 @@ impl Case {
             options,
             steps: vec![],
             ending,
-            is_daemon: rng.gen_bool(0.4),
+            is_daemon: rng.random_bool(0.4),
             is_recorded: !disks.iter().any(|disk| matches!(disk.image, Image::Unsupported(..))),
             replays: true,
         };
-        for _ in 0..rng.gen_range(0..14) {
-            let at = rng.gen_range(0..disks.len());
-            match rng.gen_range(0..20) {
+        for _ in 0..rng.random_range(0..14) {
+            let at = rng.random_range(0..disks.len());
+            match rng.random_range(0..20) {
                 0..3 => case.resize(rng, &mut disks[at]),
                 3..6 => case.commit(&disks),
                 6 => case.steps.extend(["stop", "cont"].map(|name| Step::Monitor(json!({"execute": name})))),
-                7 if rng.gen_bool(0.3) => case.write_from_monitor(&disks[at]),
+                7 if rng.random_bool(0.3) => case.write_from_monitor(&disks[at]),
                 _ => case.steps.push(disks[at].request(rng)),
             }
         }
-        if rng.gen_bool(0.5) {
+        if rng.random_bool(0.5) {
             case.share_folder(rng);
         }
         for disk in disks.iter().filter(|disk| is_abrupt && disk.has_cache()) {
@@ -180,42 +180,42 @@ impl Case {
     }
 
     /// Shares the directory of the images, and mixes requests for its files with the other steps.
-    fn share_folder(&mut self, rng: &mut impl Rng) {
+    fn share_folder(&mut self, rng: &mut impl RngExt) {
         let model = pick(rng, &["none", "passthrough", "mapped-file", "none,readonly=on"]);
         let folder = format!("local,id=folder,path=DIR.,security_model={model}");
-        self.options.push(match rng.gen_bool(0.5) {
+        self.options.push(match rng.random_bool(0.5) {
             true => format!("-virtfs {folder},mount_tag=folder"),
             false => format!("-fsdev {folder} -device virtio-9p-pci,fsdev=folder,mount_tag=folder"),
         });
         self.setup.push("seq 100000 > shared".into());
-        for _ in 0..rng.gen_range(1..10) {
+        for _ in 0..rng.random_range(1..10) {
             let operation = pick(rng, &['r', 'r', 'w', 'w', 'c', 'u']);
-            let sector = rng.gen_range(0..if matches!(operation, 'c' | 'u') { 2 } else { 1500 });
+            let sector = rng.random_range(0..if matches!(operation, 'c' | 'u') { 2 } else { 1500 });
             let step = Step::Guest {
                 operation,
                 bus: Bus::Folder,
                 sector,
-                count: rng.gen_range(1..=300),
-                pattern: rng.gen_range(1..=255),
+                count: rng.random_range(1..=300),
+                pattern: rng.random_range(1..=255),
             };
             // A paused guest would not answer.
             let is_paused = |at: &usize| matches!(self.steps.get(*at), Some(Step::Monitor(next)) if next["execute"] == "cont");
-            let at = Some(rng.gen_range(0..=self.steps.len())).filter(|at| !is_paused(at)).unwrap_or(0);
+            let at = Some(rng.random_range(0..=self.steps.len())).filter(|at| !is_paused(at)).unwrap_or(0);
             self.steps.insert(at, step);
         }
     }
 
-    fn resize(&mut self, rng: &mut impl Rng, disk: &mut Disk) {
+    fn resize(&mut self, rng: &mut impl RngExt, disk: &mut Disk) {
         // The monitor does not know the node names of `-blockdev` under Heddle, and QEMU cannot resize an NVMe disk.
         if !disk.has_cache() || disk.mode == Mode::ReadOnly || disk.is_blockdev || disk.bus == Bus::Nvme {
             return;
         }
-        let old_sectors = std::mem::replace(&mut disk.sectors, rng.gen_range(1..=6) * MIB);
+        let old_sectors = std::mem::replace(&mut disk.sectors, rng.random_range(1..=6) * MIB);
         let arguments = json!({"device": disk.name, "size": disk.sectors * 512});
         self.steps.push(Step::Monitor(json!({"execute": "block_resize", "arguments": arguments})));
         self.replays = false;
-        if disk.sectors > old_sectors && rng.gen_bool(0.7) {
-            let sector = rng.gen_range(old_sectors..disk.sectors - 1);
+        if disk.sectors > old_sectors && rng.random_bool(0.7) {
+            let sector = rng.random_range(old_sectors..disk.sectors - 1);
             self.steps.push(Step::Guest { operation: 'w', bus: disk.bus, sector, count: 1, pattern: 7 });
         }
     }
@@ -240,20 +240,20 @@ impl Case {
 }
 
 impl Disk {
-    fn generate(rng: &mut impl Rng, name: &'static str, bus: Bus) -> Disk {
+    fn generate(rng: &mut impl RngExt, name: &'static str, bus: Bus) -> Disk {
         let mut image = IMAGES.choose_weighted(rng, |(_, weight)| *weight).unwrap().0;
         // Flash and SD cards have fixed sizes.
         if image == Image::OddRaw && matches!(bus, Bus::Sd | Bus::Flash) {
             image = Image::Raw;
         }
-        let mode = match rng.gen_range(0..10) {
+        let mode = match rng.random_range(0..10) {
             0 if bus == Bus::Virtio => Mode::ReadOnly,
             1..4 => Mode::Snapshot,
             _ => Mode::Writable,
         };
-        let is_blockdev = bus == Bus::Virtio && mode != Mode::Snapshot && rng.gen_bool(0.2);
+        let is_blockdev = bus == Bus::Virtio && mode != Mode::Snapshot && rng.random_bool(0.2);
         let sectors = if bus == Bus::Flash { CLUSTER } else { 2 * MIB };
-        Disk { name, bus, image, mode, is_blockdev, has_discards: rng.gen_bool(0.5), sectors }
+        Disk { name, bus, image, mode, is_blockdev, has_discards: rng.random_bool(0.5), sectors }
     }
 
     /// Returns whether the guest can flush the disk.
@@ -301,7 +301,7 @@ impl Disk {
     }
 
     /// Returns the options that attach the disk. `has_flag` states that the line has `-snapshot`.
-    fn options(&self, rng: &mut impl Rng, has_flag: bool, is_abrupt: bool) -> String {
+    fn options(&self, rng: &mut impl RngExt, has_flag: bool, is_abrupt: bool) -> String {
         let name = self.name;
         let format = self.format();
         let discard = if self.has_discards { ",discard=unmap" } else { "" };
@@ -316,7 +316,7 @@ impl Disk {
                  -device virtio-blk-pci,drive={name}"
             );
         }
-        let format = if rng.gen_bool(0.7) { format!(",format={format}") } else { String::new() };
+        let format = if rng.random_bool(0.7) { format!(",format={format}") } else { String::new() };
         let tuning = match is_abrupt && !self.has_cache() {
             true => ",cache=writethrough",
             false => pick(
@@ -325,7 +325,7 @@ impl Disk {
             ),
         };
         let drive = format!("-drive file=DIR{name},id={name}{format}{mode}{discard}{tuning}");
-        match (self.bus, rng.gen_bool(0.5)) {
+        match (self.bus, rng.random_bool(0.5)) {
             (Bus::Virtio, true) => format!("{drive},if=virtio"),
             (Bus::Virtio, false) => format!("{drive},if=none -device virtio-blk-pci,drive={name}"),
             (Bus::Ide, true) => drive,
@@ -345,17 +345,17 @@ impl Disk {
     }
 
     /// Returns a random request, which is often at the start or at the end of the disk.
-    fn request(&self, rng: &mut impl Rng) -> Step {
+    fn request(&self, rng: &mut impl RngExt) -> Step {
         let is_virtio = self.bus == Bus::Virtio;
-        let count = rng.gen_range(1..=if is_virtio { 300 } else { 12 });
+        let count = rng.random_range(1..=if is_virtio { 300 } else { 12 });
         let last = self.sectors - count;
-        let anywhere = rng.gen_range(0..=last);
+        let anywhere = rng.random_range(0..=last);
         let sector = pick(rng, &[0, last, anywhere, anywhere, anywhere]);
         let operation = pick(rng, &['r', 'r', 'w', 'w', 'w', 'w', 'z', 'd']);
         // The contents of a discarded range are defined only if it covers whole clusters of an image that can free them.
         let can_discard = self.mode == Mode::Writable && ![VERSION_2, LARGE_CLUSTERS].contains(&self.image);
         let can_discard = can_discard && is_virtio && !matches!(self.image, Image::Unsupported(..));
-        let pattern = if rng.gen_bool(0.1) { 0 } else { rng.gen_range(1..=255) };
+        let pattern = if rng.random_bool(0.1) { 0 } else { rng.random_range(1..=255) };
         match operation {
             'd' if can_discard => {
                 let sector = sector.min(self.sectors - 2 * CLUSTER) / CLUSTER * CLUSTER;
@@ -369,7 +369,7 @@ impl Disk {
     }
 }
 
-fn pick<T: Copy>(rng: &mut impl Rng, choices: &[T]) -> T {
+fn pick<T: Copy>(rng: &mut impl RngExt, choices: &[T]) -> T {
     *choices.choose(rng).unwrap()
 }
 

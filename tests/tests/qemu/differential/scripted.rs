@@ -3,7 +3,7 @@
 use super::case::{Bus, Step};
 use super::{build_guest, shell};
 use heddle_tests::{Child, CommandOutput, Embedded, Processes, run, until};
-use rand::{RngCore, SeedableRng, rngs::StdRng};
+use rand::{Rng, SeedableRng, rngs::StdRng};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixListener;
 use std::process::{Command, Stdio};

@@ -3,8 +3,8 @@
 use super::{assert_close, assert_kaslr_on_pc, backtrace, cost, hits, number};
 use heddle_tests::gdb::{Session, values};
 use heddle_tests::{CommandOutput, Processes, qemu_path, root, run, seed};
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -138,7 +138,7 @@ impl Boot {
     /// Compares the last write before random icounts with the position at which `reverse-continue` stops.
     fn check_writes_against_gdb(&self, jiffies: u64, icounts: Range<u64>) {
         let mut random = ChaCha8Rng::seed_from_u64(seed());
-        for at in std::iter::repeat_with(|| random.gen_range(icounts.clone())).take(5) {
+        for at in std::iter::repeat_with(|| random.random_range(icounts.clone())).take(5) {
             let write = self.hit(&format!("writes {jiffies:#x}:8 --last --before {at}"));
             let watch = format!("watch *(unsigned long *){jiffies:#x}");
             let print = format!("p/x *(unsigned long *){jiffies:#x}");

@@ -4,7 +4,7 @@ use super::boards::{Board, Family};
 use crate::soak::variant::Snapshots;
 use heddle_cli::exit::{INTERRUPTED, OK};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::fmt;
 
 const SHIFTS: [&str; 5] = ["auto", "auto", "3", "5", "7"];
@@ -88,8 +88,8 @@ impl Case {
             endings.extend([Panic, Watchdog]);
             activities.push(Hpet);
         }
-        let ending = endings[random.gen_range(0..endings.len())];
-        activities.retain(|activity| random.gen_bool(0.4) && (*activity, ending) != (Resets, Reboot));
+        let ending = endings[random.random_range(0..endings.len())];
+        activities.retain(|activity| random.random_bool(0.4) && (*activity, ending) != (Resets, Reboot));
         if board.family == (Family::CortexM { cpus: 2 }) {
             activities.push(TwoCpus);
         }
@@ -101,8 +101,8 @@ impl Case {
             seed,
             board,
             installation: seed as usize / boards.len() % installations,
-            shift: SHIFTS[random.gen_range(0..SHIFTS.len())],
-            snapshots: [Snapshots::None, Snapshots::Last, Snapshots::Periodic][random.gen_range(0..3)],
+            shift: SHIFTS[random.random_range(0..SHIFTS.len())],
+            snapshots: [Snapshots::None, Snapshots::Last, Snapshots::Periodic][random.random_range(0..3)],
             activities,
             ending,
         }

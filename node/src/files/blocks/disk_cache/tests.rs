@@ -1,7 +1,7 @@
 //! Tests the size limit of the disk cache, its sharing, and damage to its files.
 
 use super::*;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 
 const MIB: u64 = 1 << 20;

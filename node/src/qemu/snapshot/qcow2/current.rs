@@ -103,7 +103,7 @@ impl Qcow2<'_> {
     /// Reads a table of 64-bit entries.
     fn table(&self, offset: u64, entries: u64) -> Result<Vec<u64>> {
         ensure!(entries * 8 <= L1_BYTES_MAX, "a qcow2 table has too many entries ({entries})");
-        Ok(self.read(offset, entries * 8)?.chunks_exact(8).map(|entry| be64(entry, 0)).collect())
+        Ok(self.read(offset, entries * 8)?.as_chunks().0.iter().copied().map(u64::from_be_bytes).collect())
     }
 }
 

@@ -49,7 +49,10 @@ macro_rules! operations {
 
 macro_rules! values {
     ($($name:ident: |$a:pat_param, $b:pat_param, $imm:pat_param| $value:expr;)*) => {
-        operations! { $($name: |_, Operands { a: $a, b: $b, imm: $imm, .. }| Effect::Value($value);)* }
+        operations! { $($name: |_, Operands { a, b, imm, .. }| {
+            let ($a, $b, $imm) = (a, b, imm);
+            Effect::Value($value)
+        };)* }
     };
 }
 
