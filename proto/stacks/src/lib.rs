@@ -33,7 +33,8 @@ pub enum Exit {
 pub struct History {
     /// Whether the CPU has only jumped since a call within a function, or since a trap that may have interrupted one.
     pub may_be_in_retpoline: Option<bool>,
-    /// Whether the task has started with an empty stack, and no handler has returned since.
+    /// Whether the task has started with an empty stack, and has since returned neither from a handler nor to
+    /// the start of a kernel function.
     pub is_fresh: Option<bool>,
 }
 

@@ -123,6 +123,10 @@ impl Cursor {
                 }
                 return None;
             }
+            // This may start a new stack, which has no link to the history of an earlier span.
+            Exit::Return if is_entry && is_kernel => {
+                self.history = History { may_be_in_retpoline: Some(false), is_fresh: Some(false) }
+            }
             Exit::Call | Exit::Return => self.history.may_be_in_retpoline = Some(false),
             Exit::Trap => {
                 self.history.may_be_in_retpoline = Some(false);
