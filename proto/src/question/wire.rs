@@ -9,6 +9,7 @@ use crate::query::console::{ConsolePiece, LineWindow};
 use crate::query::values::{HitValues, ValueRequest};
 use crate::query::{self as released, Coverage, Hit, HitKind, QueryOptions};
 use crate::v1;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 /// The reason why an answer does not fit its question.
@@ -28,6 +29,14 @@ struct Typed<T> {
     typed: T,
 }
 
+/// Refuses a released form beside the typed one. An older node would answer the former, although the coordinator has
+/// authorized the latter.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct OnlyTyped {
+    typed: Query,
+}
+
 impl Query {
     /// Encodes the query as JSON.
     pub fn encode(&self) -> Vec<u8> {
@@ -42,8 +51,8 @@ impl Query {
 
     /// Decodes a query of this or any earlier release.
     pub fn decode(json: &[u8]) -> serde_json::Result<Query> {
-        if let Typed { typed: Some(query) } = serde_json::from_slice(json)? {
-            return Ok(query);
+        if let Typed { typed: Some(IgnoredAny) } = serde_json::from_slice(json)? {
+            return Ok(serde_json::from_slice::<OnlyTyped>(json)?.typed);
         }
         let released::Query { question, symbol_files } = serde_json::from_slice(json)?;
         Ok(Query { question: question_from_wire(question, serde_json::from_slice(json)?), symbol_files })
@@ -313,6 +322,14 @@ mod tests {
         let json = serde_json::to_vec(&Typed { typed: &query }).unwrap();
         assert_eq!(Query::decode(&json).unwrap(), query);
         assert!(serde_json::from_slice::<released::Query>(&json).is_err());
+    }
+
+    #[test]
+    fn query_in_both_forms_is_refused() {
+        let query = Query::from(search(Subject::Exceptions));
+        let mut json: serde_json::Value = serde_json::from_slice(&query.encode()).unwrap();
+        json["typed"] = serde_json::to_value(&query).unwrap();
+        assert!(Query::decode(json.to_string().as_bytes()).is_err());
     }
 
     #[test]
