@@ -53,6 +53,10 @@ impl Symbol {
             return false;
         }
         let name = self.name();
+        // The name of a C++ thunk or virtual table ends with that of its function or class.
+        if ["_ZTh", "_ZTv", "_ZTc", "_ZTV", "_ZTT"].iter().any(|start| self.raw_name.starts_with(start)) {
+            return name == wanted;
+        }
         let plain = without_arguments(&name);
         let is_match = |name: &str| {
             name.strip_suffix(wanted).is_some_and(|rest| rest.is_empty() || rest.ends_with("::"))
@@ -146,6 +150,9 @@ mod tests {
             ("_ZN3app5queue4push17h0123456789abcdefE", "ush", false),
             ("_ZNK3net6Socket4sendEPKci", "Socket::send", true),
             ("_Z3maxIiET_S0_S0_", "max", true),
+            ("_ZThn8_N3net6Socket4sendEv", "Socket::send", false),
+            ("_ZThn8_N3net6Socket4sendEv", "non-virtual thunk to net::Socket::send()", true),
+            ("_ZTV6Socket", "Socket", false),
             ("parse.constprop.0", "parse", true),
             ("parse.cold", "parse", false),
             ("parser", "parse", false),
