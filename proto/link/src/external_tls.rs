@@ -2,8 +2,7 @@
 //! connections never use the cluster's own credentials.
 
 use crate::LinkError;
-use crate::pem::{read_authorities, read_certificates, read_key};
-use crate::tls::crypto_provider;
+use crate::pem::{crypto_provider, read_authorities, read_certificates, read_key};
 use std::path::Path;
 use std::sync::Arc;
 use tokio_rustls::rustls::client::WantsClientCert;

@@ -1,14 +1,21 @@
-//! Reads certificates and private keys from PEM files.
+//! Reads certificates and private keys from PEM files, and chooses the cryptography that uses them.
 
 use crate::LinkError;
-use crate::tls::crypto_provider;
 use std::path::Path;
 use std::sync::Arc;
 use tokio_rustls::rustls::RootCertStore;
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use x509_parser::prelude::{FromDer, X509Certificate};
+
+/// Returns the cryptography of every TLS connection. It has no post-quantum key exchange, because the provider
+/// that has one would add a large C library to the first build.
+#[expect(deprecated)]
+pub fn crypto_provider() -> CryptoProvider {
+    ring::default_provider()
+}
 
 /// The validity period of a certificate or CRL. Periods are ordered by their end.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -12,6 +12,7 @@ mod rejection;
 mod tests;
 mod upkeep;
 
+pub use crate::pem::crypto_provider;
 pub(crate) use peer::{PeerCertificate, PeerMonitor};
 pub(crate) use rejection::CertificateRejected;
 pub(crate) use upkeep::start_upkeep;
@@ -27,7 +28,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 use tonic::codegen::http::HeaderValue;
 use x509_parser::time::ASN1Time;
@@ -44,13 +44,6 @@ pub const REVOKED: &str = "crl.pem";
 pub const TOKEN: &str = "token";
 /// How often the credentials files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Returns the cryptography of every TLS connection. It has no post-quantum key exchange, because the provider
-/// that has one would add a large C library to the first build.
-#[expect(deprecated)]
-pub fn crypto_provider() -> CryptoProvider {
-    ring::default_provider()
-}
 
 /// The TLS credentials of a process.
 pub struct Credentials {

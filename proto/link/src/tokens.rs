@@ -394,7 +394,7 @@ mod tests {
     /// Writes the configuration files for a JWT issuer with these grants. Returns a token that the issuer has
     /// signed for the repository `acme/kernel`.
     fn write_issuer(dir: &Path, grants: &Value) -> String {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let part = |from| URL_SAFE_NO_PAD.encode(&key.public_key_raw()[from..from + 32]);
         let keys = json!({ "keys": [{ "kty": "EC", "crv": "P-256", "x": part(1), "y": part(33) }] });
         std::fs::write(dir.join("ci.json"), keys.to_string()).unwrap();
@@ -458,6 +458,13 @@ mod tests {
     }
 
     #[test]
+    fn keys_of_unknown_kinds_are_not_usable() {
+        let key = |alg| json!({ "kty": "EC", "crv": "P-256", "alg": alg, "x": "AA", "y": "AA" });
+        let set = json!({ "keys": [{}, { "kty": "none of ours" }, key("ECDH-ES"), key("ES256")] });
+        assert_eq!(remote::KeySet::deserialize(set).unwrap().usable().len(), 1);
+    }
+
+    #[test]
     fn static_token_is_identified_by_its_hash() {
         let dir = tempfile::tempdir().unwrap();
         let only = LabelScope::from([("team".into(), "kernel".into())]);
@@ -482,8 +489,8 @@ mod tests {
     #[test]
     fn jwt_gets_the_roles_of_its_grant() {
         let dir = tempfile::tempdir().unwrap();
-        let ours = rcgen::KeyPair::generate().unwrap();
-        let other = rcgen::KeyPair::generate().unwrap();
+        let ours = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+        let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let part = |from| URL_SAFE_NO_PAD.encode(&ours.public_key_raw()[from..from + 32]);
         let keys = json!({ "keys": [
             { "kty": "none of ours" },

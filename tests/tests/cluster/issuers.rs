@@ -27,7 +27,7 @@ struct Key(&'static str, KeyPair);
 
 impl Key {
     fn new(id: &'static str) -> Key {
-        Key(id, KeyPair::generate().unwrap())
+        Key(id, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
     }
 
     fn token(&self, issuer: &str) -> String {
@@ -256,7 +256,11 @@ async fn reports_the_earliest_expiry_of_each_file() {
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     params.not_after = date_time_ymd(2001, 1, 1);
-    let old_ca = rcgen::CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+    let old_ca = rcgen::CertifiedIssuer::self_signed(
+        params,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    )
+    .unwrap();
     let crl = |number: u64, year| {
         let params = rcgen::CertificateRevocationListParams {
             this_update: date_time_ymd(2000, 1, 1),

@@ -1,11 +1,11 @@
 //! Reads the PEM files of a credentials directory. Each reader validates its own file, so that one invalid file
 //! does not prevent the others from being used.
 
-use super::crypto_provider;
 use super::{AUTHORITY, CERTIFICATE, KEY, REVOKED, TOKEN};
 use crate::LinkError;
 use crate::pem::{
-    Authorities, Period, first_to_expire, invalid_file, read, read_authorities, read_certificates, read_key,
+    Authorities, Period, crypto_provider, first_to_expire, invalid_file, read, read_authorities,
+    read_certificates, read_key,
 };
 use std::cmp::Reverse;
 use std::collections::HashSet;

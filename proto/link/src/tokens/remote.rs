@@ -4,7 +4,7 @@
 use crate::error::chain;
 use crate::external_tls::{self, ConfigError};
 use crate::metrics;
-use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
+use jsonwebtoken::jwk::{AlgorithmParameters, Jwk, KeyAlgorithm, PublicKeyUse};
 use opentelemetry::KeyValue;
 use parking_lot::Mutex;
 use reqwest::redirect::Policy;
@@ -77,9 +77,13 @@ pub(super) struct KeySet {
 }
 
 impl KeySet {
-    /// Returns the keys, without those of unknown types.
+    /// Returns the keys, without those of unknown types or algorithms.
     pub fn usable(&self) -> Vec<Jwk> {
-        self.keys.iter().filter_map(|key| Jwk::deserialize(key).ok()).collect()
+        let is_known = |key: &Jwk| {
+            !matches!(key.algorithm, AlgorithmParameters::Other(_))
+                && key.common.key_algorithm != Some(KeyAlgorithm::UNKNOWN_ALGORITHM)
+        };
+        self.keys.iter().filter_map(|key| Jwk::deserialize(key).ok()).filter(is_known).collect()
     }
 }
 
