@@ -113,7 +113,8 @@ fn issue_to(
     days: i64,
 ) -> Result<()> {
     let (authority_pem, issuer) = load_or_create_ca(authority)?;
-    let key = KeyPair::generate().context("cannot generate a private key")?;
+    let key =
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).context("cannot generate a private key")?;
     let mut params = params(name, if is_client(roles) { &[] } else { hosts }, days)?;
     if !roles.is_empty() {
         // rcgen allows only one organizational unit in a name, so the roles and labels are joined with
@@ -249,7 +250,8 @@ fn load_or_create_ca(dir: &Path) -> Result<(String, Issuer<'static, KeyPair>)> {
         let key = if key_path.exists() {
             read_key(&key_path)?
         } else {
-            let key = KeyPair::generate().context("cannot generate the CA's private key")?;
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+                .context("cannot generate the CA's private key")?;
             make_dir(dir)?;
             write(&key_path, &key.serialize_pem(), true)?;
             key
