@@ -34,7 +34,7 @@ impl Answers {
         while let Some((id, answer)) = self.stream.next().await? {
             let answer = Answer::from_wire(answer, &self.question).map_err(|error| match error {
                 AnswerError::Ignored(_) => Error::Coordinator(Status::unimplemented(error.to_string())),
-                AnswerError::Invalid(_) => Error::Coordinator(Status::data_loss(error.to_string())),
+                AnswerError::Invalid(_) => Error::Coordinator(Status::internal(error.to_string())),
             })?;
             let Some(Subject::Races(search)) = self.question.search().map(|search| &search.subject) else {
                 return Ok(Some((id, answer)));
