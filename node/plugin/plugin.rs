@@ -86,7 +86,7 @@ extern "C" fn load() {
     }
 }
 
-/// Starts to heddle_observe. Returns 0 on success.
+/// Starts to observe. Returns 0 on success.
 ///
 /// # Safety
 /// `info` must point to QEMU's `qemu_info_t`.
