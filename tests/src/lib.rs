@@ -63,9 +63,8 @@ pub fn boot_options() -> &'static str {
 /// Returns the path of the `heddle` binary that was built together with the test.
 pub fn program() -> PathBuf {
     let test = std::env::current_exe().unwrap();
-    let program = test.parent().unwrap().parent().unwrap().join("heddle");
-    assert!(program.exists(), "{} is not built: run ./test", program.display());
-    program
+    let mut candidates = test.ancestors().map(|dir| dir.join("heddle"));
+    candidates.find(|program| program.is_file()).expect("heddle is not built: run ./test")
 }
 
 /// Returns the program of an earlier release. Reports a skipped test if it has not been built.
