@@ -156,7 +156,11 @@ fn client(scheme: &str, url: &str, read: Duration, request: Duration) -> Result<
             AmazonS3Builder::from_env().with_checksum_algorithm(Checksum::SHA256),
             AmazonS3ConfigKey::Client
         ),
-        "gs" => build!(GoogleCloudStorageBuilder::from_env(), GoogleConfigKey::Client),
+        // Heddle deletes one object at a time, and not every compatible service has Google's batch endpoint.
+        "gs" => build!(
+            GoogleCloudStorageBuilder::from_env().with_disable_bulk_delete(true),
+            GoogleConfigKey::Client
+        ),
         _ => build!(MicrosoftAzureBuilder::from_env(), AzureConfigKey::Client),
     })
 }
