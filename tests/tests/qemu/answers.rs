@@ -6,8 +6,10 @@ mod calls;
 mod cpus;
 mod cross_check;
 mod dumps;
+mod expressions;
 mod idle;
 mod races;
+mod saved;
 mod seeks;
 mod symbols;
 mod tasks;
@@ -16,6 +18,7 @@ mod unseen_writes;
 mod values;
 
 use crate::queries::number;
+use heddle_symbols::Architecture;
 use heddle_tests::gdb::Session;
 use heddle_tests::{CommandOutput, Embedded, is_installed, root, run, skip};
 use serde_json::Value;
@@ -23,7 +26,9 @@ use std::process::Command;
 use tempfile::TempDir;
 
 /// A board, and the way to build and record a guest for it.
+#[derive(Clone, Copy)]
 struct Board {
+    architecture: Architecture,
     /// The prefix of the compiler and of binutils.
     tools: &'static str,
     /// The header in `tests/guests/answers`.
@@ -36,6 +41,7 @@ struct Board {
 }
 
 const BUILTIN: Board = Board {
+    architecture: Architecture::Riscv64,
     tools: "riscv64-unknown-elf-",
     header: "riscv.h",
     options: "-march=rv64imac_zicsr -mabi=lp64 -mcmodel=medany",
@@ -45,11 +51,13 @@ const BUILTIN: Board = Board {
 const RISCV64: Board =
     Board { qemu: "qemu-system-riscv64 -M virt -m 16 -bios none -kernel guest.elf", ..BUILTIN };
 const RISCV32: Board = Board {
+    architecture: Architecture::Riscv32,
     options: "-march=rv32imac_zicsr -mabi=ilp32 -mcmodel=medany",
     qemu: "qemu-system-riscv32 -M virt -m 16 -bios none -kernel guest.elf",
     ..BUILTIN
 };
 const CORTEX_M: Board = Board {
+    architecture: Architecture::Arm,
     tools: "arm-linux-gnueabihf-",
     header: "cortex_m.h",
     options: "-mcpu=cortex-m3 -mfloat-abi=soft",
@@ -57,6 +65,7 @@ const CORTEX_M: Board = Board {
     qemu: "qemu-system-arm -M mps2-an385 -semihosting -kernel guest.elf",
 };
 const AARCH64: Board = Board {
+    architecture: Architecture::Aarch64,
     tools: "aarch64-linux-gnu-",
     header: "aarch64.h",
     options: "-mgeneral-regs-only",
@@ -64,12 +73,24 @@ const AARCH64: Board = Board {
     qemu: "qemu-system-aarch64 -M virt -cpu cortex-a57 -m 16 -kernel guest.elf",
 };
 const X86_64: Board = Board {
+    architecture: Architecture::X86_64,
     tools: "x86_64-linux-gnu-",
     header: "x86_64.h",
     options: "-mno-red-zone -mgeneral-regs-only",
     layout: [0x10_0000, 0x11_0000],
     qemu: "qemu-system-x86_64 -m 16 -kernel guest.boot",
 };
+/// The boards whose guests pass arguments in floating-point registers.
+const WITH_FLOATS: [Board; 4] = [
+    Board {
+        options: "-mcpu=cortex-m4 -mfloat-abi=hard",
+        qemu: "qemu-system-arm -M mps2-an386 -semihosting -kernel guest.elf",
+        ..CORTEX_M
+    },
+    Board { options: "", ..X86_64 },
+    Board { options: "", ..AARCH64 },
+    Board { options: "-march=rv64gc -mabi=lp64d -mcmodel=medany", ..RISCV64 },
+];
 
 /// An embedded cluster, and a directory in which to build `guest.elf` and record it as `guest`.
 struct Guest {

@@ -1,6 +1,6 @@
 //! Compares the values that queries print with gdb's, and with those that the guest has computed itself.
 
-use super::{AARCH64, BUILTIN, Board, CORTEX_M, Guest, RISCV32, X86_64, functions, sources};
+use super::{AARCH64, BUILTIN, Board, CORTEX_M, Guest, RISCV32, WITH_FLOATS, X86_64, functions, sources};
 use crate::queries::number;
 use heddle_tests::seed;
 use serde_json::{Value, json};
@@ -10,38 +10,37 @@ const PRINTED: &str = "mixed,twice,delta,wide,dev->level,dev->halves[1],(int)dev
 
 #[test]
 fn builtin_machine_values_agree_with_gdb() {
-    check(BUILTIN, "-O2");
+    check(BUILTIN);
 }
 
 #[test]
 fn cortex_m_values_agree_with_gdb() {
-    check(CORTEX_M, "-O2");
+    check(CORTEX_M);
 }
 
 #[test]
 fn aarch64_values_agree_with_gdb() {
-    check(AARCH64, "-O2");
+    check(AARCH64);
 }
 
 #[test]
 fn x86_64_values_agree_with_gdb() {
-    check(X86_64, "-O2");
+    check(X86_64);
 }
 
 #[test]
-fn unoptimized_riscv32_values_agree_with_gdb() {
-    check(RISCV32, "-O0 -gdwarf-4");
+fn riscv32_values_agree_with_gdb() {
+    check(RISCV32);
 }
 
-fn recorded(board: Board, options: &str) -> Option<Guest> {
+fn recorded(board: Board) -> Option<Guest> {
     let guest = Guest::new(board)?;
-    guest.record(&format!("{} {options} -DSEED={}", sources("values.c"), seed() as u32));
+    guest.record(&format!("{} -DSEED={}", sources("values.c"), seed() as u32));
     Some(guest)
 }
 
 fn marked_line() -> String {
-    let source = std::fs::read_to_string(sources("values.c")).unwrap();
-    format!("values.c:{}", source.lines().position(|line| line.ends_with("@mixed")).unwrap() + 1)
+    format!("values.c:{}", super::expressions::marked_line())
 }
 
 fn column(hits: &[Value], name: &str) -> Vec<Value> {
@@ -50,8 +49,8 @@ fn column(hits: &[Value], name: &str) -> Vec<Value> {
         .collect()
 }
 
-fn check(board: Board, options: &str) {
-    let Some(guest) = recorded(board, options) else { return };
+fn check(board: Board) {
+    let Some(guest) = recorded(board) else { return };
     let line = marked_line();
     let at_line = format!("line {line} --print {PRINTED} --backtrace");
     let lines = guest.hits(&at_line);
@@ -90,7 +89,7 @@ fn check(board: Board, options: &str) {
 
 #[test]
 fn conditions_limits_and_long_calls_work_across_spans() {
-    let Some(guest) = recorded(BUILTIN, "-O2") else { return };
+    let Some(guest) = recorded(BUILTIN) else { return };
     assert!(guest.index().len() > 1);
     let calls = guest.hits("calls update");
     let is_wanted =
@@ -129,13 +128,6 @@ fn conditions_limits_and_long_calls_work_across_spans() {
 
     for (question, reason) in [
         ("calls update --print dev->stat", "device has no field stat; the most similar are state"),
-        ("calls update --print delt", "the names here are dev, delta, wide, retval"),
-        ("calls update --print mixed", "mixed has no value yet"),
-        ("calls update --if delta=1", "use =="),
-        ("calls update --if dev<0", "never negative"),
-        ("calls update --if *dev", "found a structure"),
-        ("calls update --print (delta", "expected `)` at the end"),
-        ("calls run --print retval", "the function has no retval"),
         ("calls update --process init", "only for a 64-bit Linux"),
         ("line values.c:2", "the next line with one is"),
         ("line valves.c:40", "no debug information names that file"),
@@ -163,68 +155,21 @@ fn handlers_and_abandoned_calls_get_no_other_result() {
 }
 
 #[test]
-fn arguments_are_found_before_the_prologue() {
-    let cortex_m4 = Board {
-        options: "-mcpu=cortex-m4 -mfloat-abi=hard",
-        qemu: "qemu-system-arm -M mps2-an386 -semihosting -kernel guest.elf",
-        ..CORTEX_M
-    };
-    let riscv64 = Board { options: "-march=rv64gc -mabi=lp64d -mcmodel=medany", ..BUILTIN };
-    let x86_64 = Board { options: "", ..X86_64 };
-    for board in [CORTEX_M, cortex_m4, RISCV32, riscv64, x86_64, Board { options: "", ..AARCH64 }] {
+fn floating_point_registers_are_read_on_each_architecture() {
+    let [others @ .., riscv64] = WITH_FLOATS;
+    for board in others.into_iter().chain([Board { qemu: BUILTIN.qemu, ..riscv64 }]) {
         let Some(guest) = Guest::new(board) else { continue };
-        guest.record(&format!("-O0 {}", sources("conventions.c")));
-        let pair = "{a = 4, b = -5}";
-        let triple = "{a = 8, b = 4, c = -5}";
-        let many = json!({
-            "a": -1, "b": -2i64 << 32, "c": true, "d": pair, "e": 65535, "f": 7i64 << 32, "g": triple, "h": -9, "i": 10,
-            "j": 11, "k": u32::MAX, "retval": (-2i64 << 32) - 1,
-        });
-        for (function, expected) in [
-            ("many", many),
-            ("large", json!({"a": 8, "b": pair, "retval": triple})),
-            ("small", json!({"a": 7, "retval": "{a = 7, b = -2}"})),
-            ("floats", json!({"a": 1.5, "b": 2, "c": -0.1, "d": 0.3, "retval": -0.1})),
-        ] {
-            assert_eq!(
-                guest.hits(&format!("calls {function}"))[0]["values"],
-                expected,
-                "{}",
-                guest.board.qemu
-            );
-        }
+        guest.record(&sources("conventions.c"));
+        let expected = json!({"a": 1.5, "b": 2, "c": -0.1, "d": 0.3, "retval": -0.1});
+        assert_eq!(guest.hits("calls floats")[0]["values"], expected, "{}", board.qemu);
     }
 }
 
 #[test]
-fn expressions_agree_with_the_compiler() {
-    let expressions = Vec::from_iter(
-        "1+2*3<<1|64^3&6 k/2 k%4 k>>1 u>>1 k<u u==-1 u+1 -u ~c c<<4 (char)c (short)70000 (uint8_t)k (bool)256 !p p&&!k||c \
-         k<1u k<1l k<0xffffffff k<4294967295 010+0b11+'a'+'\\n' 1ll<<40 sizeof(long) sizeof(grid[1]) sizeof(*p) grid[1][2] \
-         *(*grid+4) p[-1] *(1+p) p-grid[0] (char*)p-(char*)grid bits.low-9 bits.high (&bits)->wide>>30 (k)-1 (word)-1 \
-         RED+BLUE k<RED hook==on_tick hook!=&on_fault -BLUE (int)(2.5e-1*10) 7/2.0>3"
-            .split(' '),
-    );
-    let stores =
-        expressions.iter().enumerate().map(|(index, text)| format!("results[{index}] = ({text});\n"));
-    let source = format!(
-        "typedef _Bool bool; typedef unsigned char uint8_t; typedef unsigned short word; enum {{ RED = 2, BLUE }} colour;
-        int k = -7; unsigned u = -1; unsigned char c = 200; word w; short grid[2][3] = {{1, 2, 3, 4, 5, 6}}, *p = &grid[1][1];
-        struct {{ unsigned low : 3; int high : 7; long long wide : 40; }} bits = {{5, -20, -(1ll << 36)}};
-        void (*hook)(void) = on_tick; long long results[64]; __attribute__((noipa)) void done(int ignored) {{ finish(); }}
-        void run(void) {{ {} done(0); }}",
-        String::from_iter(stores)
-    );
-    // The second number is the address of a device register.
+fn device_registers_are_not_read() {
     for (board, device) in [(BUILTIN, 0x1000_0000), (CORTEX_M, 0x4000_4000)] {
-        let Some(guest) = Guest::running(board, &source) else { continue };
-        let widened = Vec::from_iter(expressions.iter().map(|text| format!("(int64_t)({text})")));
-        let hits =
-            guest.hits(&format!("calls done --print results,k/0,*(int*){device},{}", widened.join(",")));
-        let values = &hits[0]["values"];
-        for (text, expected) in widened.iter().zip(values["results"].as_str().unwrap()[1..].split(", ")) {
-            assert_eq!(values[text].to_string(), expected, "{text} on {}", guest.board.tools);
-        }
-        assert_eq!([&values["k/0"], &values[format!("*(int*){device}")]], ["<undefined>", "<unmapped>"]);
+        let Some(guest) = Guest::running(board, "void run(void) { finish(); }") else { continue };
+        let text = format!("*(int*){device}");
+        assert_eq!(column(&guest.hits(&format!("calls run --print {text}")), &text), ["<unmapped>"]);
     }
 }
