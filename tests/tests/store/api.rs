@@ -112,7 +112,8 @@ async fn writer_that_ignores_responses_does_not_block_others() {
     let mut writer = connect().await;
     let mut builder = ChunkBuilder::new(id);
     for at in 0..60 {
-        let data = (0..3 << 20).map(|_| rand::random::<u8>()).collect();
+        let mut data = vec![0; 3 << 20];
+        rand::fill(&mut data[..]);
         let body = Body::Qemu(QemuEvent::Random { result: 0, data });
         builder.push(&Event { icount: at, role: Role::Vcpu, body });
         let chunk = builder.take().unwrap().bytes;

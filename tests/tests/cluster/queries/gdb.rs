@@ -2,11 +2,10 @@
 
 use super::{Workspace, hex, icount, line_of};
 use heddle_tests::gdb::{Session, icounts, values};
-use heddle_tests::{is_installed, seed, skip};
+use heddle_tests::{count, is_installed, seed, skip};
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
 
-const PLACES: usize = 50;
 const ARCHITECTURE: &str = "set architecture riscv:rv64";
 
 fn workspace_with_gdb() -> Option<Workspace> {
@@ -25,8 +24,9 @@ fn last_write_agrees_with_a_reverse_watchpoint() {
     workspace.heddle("index guest --snapshots 3").expect(0);
     assert!(workspace.catalog("guest", "snapshots") >= 2);
 
+    let places = count(12, 50) as usize;
     let mut random = ChaCha8Rng::seed_from_u64(seed());
-    let cells: Vec<u32> = (0..PLACES).map(|_| random.random_range(0..256)).collect();
+    let cells: Vec<u32> = (0..places).map(|_| random.random_range(0..256)).collect();
     let mut steps = vec![];
     for (milestone, cell) in cells.iter().enumerate() {
         // Each place is a random distance after a milestone, because gdb steps too slowly to cover the whole run.
@@ -43,7 +43,7 @@ fn last_write_agrees_with_a_reverse_watchpoint() {
 
     let stops = icounts(&output);
     let printed = values(&output);
-    assert_eq!((stops.len(), printed.len()), (2 * PLACES, 2 * PLACES), "{output}");
+    assert_eq!((stops.len(), printed.len()), (2 * places, 2 * places), "{output}");
     for (index, cell) in cells.iter().enumerate() {
         let query = format!("guest writes cells+{}:8 --last --before {}", 8 * cell, stops[2 * index]);
         let hits = workspace.hits(&query);

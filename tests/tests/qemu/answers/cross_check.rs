@@ -40,7 +40,9 @@ fn x86_64_agrees_with_itself() {
 fn check(board: Board, cause: &str, address: u64) {
     let Some(guest) = Guest::with_timer(board) else { return };
     let mut random = ChaCha8Rng::seed_from_u64(seed());
-    for has_snapshots in [false, true] {
+    // The first span starts at power-on too, so one QEMU board is enough for a recording without snapshots.
+    let skips_first = !heddle_tests::is_full() && ![BUILTIN.qemu, RISCV32.qemu].contains(&board.qemu);
+    for has_snapshots in [false, true].into_iter().skip(skips_first.into()) {
         if has_snapshots {
             assert!(guest.index().len() > 1);
         }

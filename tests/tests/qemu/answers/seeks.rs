@@ -1,6 +1,7 @@
 //! Checks that the shortcuts for seeking and for faulty snapshots do not change an answer.
 
 use super::{AARCH64, BUILTIN, Board, CORTEX_M, Guest, RISCV32, X86_64, functions, number};
+use heddle_tests::count;
 use heddle_tests::gdb::values;
 
 /// Calls `mark` twice, far from each other and from power-on.
@@ -12,7 +13,7 @@ const TWO_MARKS: &str = r#"volatile unsigned marks;
 
 #[test]
 fn backward_moves_find_near_and_distant_hits() {
-    for board in [BUILTIN, X86_64, AARCH64, CORTEX_M] {
+    for board in [BUILTIN, CORTEX_M, X86_64, AARCH64].into_iter().take(count(2, 4) as usize) {
         let Some(guest) = Guest::running(board, TWO_MARKS) else { return };
         let icounts =
             |question| Vec::from_iter(guest.hits(question).iter().map(|hit| number(&hit["icount"])));
