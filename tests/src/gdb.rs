@@ -46,12 +46,7 @@ impl Session {
         assert!(
             connect.contains(&format!("target remote {}", self.startup["socket"].as_str().unwrap()).as_str())
         );
-        let mut gdb = Command::new("timeout");
-        // The timeout fails the test if QEMU never completes a command.
-        gdb.args(["--foreground", "-sKILL", "300", "gdb-multiarch", "-batch", "-nx"]);
-        for setting in SETTINGS {
-            gdb.args(["-iex", setting]);
-        }
+        let mut gdb = command();
         for step in first.iter().chain(&connect).chain(steps).chain(&["detach"]) {
             gdb.args(["-ex", step]);
         }
@@ -68,6 +63,17 @@ impl Session {
     pub fn pc(&self) -> String {
         format!("{:#x}", self.startup["pc"].as_u64().unwrap())
     }
+}
+
+/// Returns a command that runs gdb in batch mode.
+pub fn command() -> Command {
+    let mut gdb = Command::new("timeout");
+    // The timeout fails the test if QEMU never completes a command.
+    gdb.args(["--foreground", "-sKILL", "300", "gdb-multiarch", "-batch", "-nx"]);
+    for setting in SETTINGS {
+        gdb.args(["-iex", setting]);
+    }
+    gdb
 }
 
 /// Returns the values that gdb printed for `p/x` commands.

@@ -4,7 +4,6 @@ use super::Guest;
 use heddle_symbols::{Architecture, Cpu, ElfFile, Register, Symbols};
 use heddle_tests::run;
 use std::collections::BTreeMap;
-use std::process::Command;
 
 /// A paused guest, as gdb has read it.
 pub struct Saved {
@@ -36,7 +35,7 @@ impl Guest {
         );
         let mut script = format!(
             "set trust-readonly-sections on
-target remote | exec {} -display none -nic none -serial none -icount shift=5 -S -gdb stdio\n",
+            target remote | exec {} -display none -nic none -serial none -icount shift=5 -S -gdb stdio\n",
             self.board.qemu
         );
         for (index, (to_stop, commands)) in stops.into_iter().enumerate() {
@@ -48,23 +47,17 @@ target remote | exec {} -display none -nic none -serial none -icount shift=5 -S 
                 echo @output\\n
                 {commands}
                 echo @end\\n
-                dump binary memory {index}.code {code} {code}+0x1000
                 dump binary memory {index}.data {data} {data}+{data_bytes}
                 dump binary memory {index}.stack $sp ((unsigned long)$sp|0xfff)+1\n"
             );
         }
-        self.write("script", &(script + "echo @done\n"));
-        let mut gdb = Command::new("gdb-multiarch");
+        self.write("script", &format!("{script}dump binary memory code {code} {code}+0x1000\necho @done\n"));
+        let mut gdb = heddle_tests::gdb::command();
         // `kill` may fail, because QEMU exits without an answer.
-        gdb.args(["-batch", "-nx", "guest.elf", "-x", "script", "-ex", "kill"]).current_dir(&self.dir);
+        gdb.args(["guest.elf", "-x", "script", "-ex", "kill"]).current_dir(&self.dir);
         let output = run(&mut gdb, b"");
-        assert!(
-            output.out.contains("@done"),
-            "{}
-{}",
-            output.out,
-            output.err
-        );
+        assert!(output.out.contains("@done"), "{}\n{}", output.out, output.err);
+        let instructions = std::fs::read(self.dir.path().join("code")).unwrap();
         let value = |((number, _), text): ((u16, String), &str)| {
             Some((number, u64::from_str_radix(text.strip_prefix("0x")?, 16).ok()?))
         };
@@ -77,7 +70,7 @@ target remote | exec {} -display none -nic none -serial none -icount shift=5 -S 
                 pc,
                 output: output.split_once("@end").unwrap().0.into(),
                 registers: registers(architecture).zip(table.lines().skip(1)).filter_map(value).collect(),
-                memory: vec![(code, read("code")), (data, read("data")), (sp, read("stack"))],
+                memory: vec![(code, instructions.clone()), (data, read("data")), (sp, read("stack"))],
             }
         };
         output.out.split("@stop ").skip(1).enumerate().map(parse).collect()
