@@ -229,6 +229,12 @@ fn sources(name: &str) -> String {
     root().join("tests/guests/answers").join(name).display().to_string()
 }
 
+/// Returns the number of the first line of a guest's source file that contains `text`.
+fn line_of(file: &str, text: &str) -> u64 {
+    let source = std::fs::read_to_string(sources(file)).unwrap();
+    source.lines().position(|line| line.contains(text)).unwrap() as u64 + 1
+}
+
 /// Returns the functions of a state's backtrace that are not inlined, innermost first.
 fn functions(state: &Value) -> Vec<&str> {
     let frames = state["backtrace"].as_array().unwrap().iter().filter(|frame| frame["inlined"].is_null());

@@ -1,6 +1,6 @@
 //! Compares the answers about `guest.c` with each other, with gdb and with addr2line, at random places.
 
-use super::{AARCH64, BUILTIN, Board, CORTEX_M, Guest, RISCV32, X86_64, functions, number, sources};
+use super::{AARCH64, BUILTIN, Board, CORTEX_M, Guest, RISCV32, X86_64, functions, line_of, number};
 use heddle_tests::{count, seed};
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
@@ -176,8 +176,7 @@ fn check_backtrace(guest: &Guest, at: u64, stacks: &HashSet<&str>, traps: &[Valu
 }
 
 fn check_fault(guest: &Guest, cause: &str, address: u64) {
-    let source = std::fs::read_to_string(sources("guest.c")).unwrap();
-    let line = source.lines().position(|line| line.ends_with("// @fault")).unwrap() + 1;
+    let line = line_of("guest.c", "// @fault");
     let [fault] = &guest.hits("traps --exceptions --after run")[..] else { panic!("the guest faults once") };
     assert_eq!((fault["text"].as_str(), number(&fault["address"])), (Some(cause), address), "{fault}");
     assert!(fault["function"] == "poke" && fault["line"] == line, "{fault}");

@@ -1,19 +1,13 @@
 //! Evaluates expressions and unwinds stacks in process, on [saved](super::saved) guests.
 
 use super::saved::Saved;
-use super::{AARCH64, Board, CORTEX_M, Guest, RISCV32, RISCV64, X86_64, sources};
+use super::{AARCH64, Board, CORTEX_M, Guest, RISCV32, RISCV64, X86_64, line_of, sources};
 use heddle_inspect::stack::backtrace;
 use heddle_symbols::{Globals, Guest as _, Scope};
 use heddle_tests::seed;
 
 const BOARDS: [Board; 5] = [RISCV32, RISCV64, CORTEX_M, AARCH64, X86_64];
 const LEVELS: [&str; 3] = ["-O0 -gdwarf-4", "-Os", "-O2"];
-
-/// Returns the number of the line in `values.c` at which the tests print the variables.
-pub fn marked_line() -> u32 {
-    let source = std::fs::read_to_string(sources("values.c")).unwrap();
-    source.lines().position(|line| line.ends_with("@mixed")).unwrap() as u32 + 1
-}
 
 fn evaluate(scope: &Scope, text: &str, mut saved: &Saved) -> String {
     scope.parse(text).unwrap_or_else(|error| panic!("{text}: {error}")).format(&mut saved)
@@ -27,7 +21,7 @@ fn variables_agree_with_gdb() {
             .split(' '),
     );
     let commands = String::from_iter(printed.iter().map(|text| format!("output {text}\necho \\n\n")));
-    let line = marked_line();
+    let line = line_of("values.c", "@mixed") as u32;
     for (board, level) in BOARDS.into_iter().flat_map(|board| LEVELS.map(|level| (board, level))) {
         let Some(guest) = Guest::new(board) else { continue };
         let symbols = guest.symbols(&format!("{} {level} -DSEED={}", sources("values.c"), seed() as u32));

@@ -1,16 +1,9 @@
 //! Tests that chaos scheduling provokes races on QEMU, and that `query` and `diff` name them.
 
-use super::{AARCH64, BUILTIN, Board, CORTEX_M, Guest, RISCV32, X86_64, sources};
+use super::{AARCH64, BUILTIN, Board, CORTEX_M, Guest, RISCV32, X86_64, line_of, sources};
 use crate::queries::number;
 use heddle_tests::{CommandOutput, count, multiboot, root};
 use serde_json::{Value, json};
-
-/// Returns the number of the line of a guest's source that contains `text`.
-pub(super) fn line_of(file: &str, text: &str) -> u64 {
-    std::fs::read_to_string(sources(file)).unwrap().lines().position(|line| line.contains(text)).unwrap()
-        as u64
-        + 1
-}
 
 pub(super) fn column(race: &Value, key: &str) -> Value {
     race["steps"].as_array().unwrap().iter().map(|step| step[key].clone()).collect()

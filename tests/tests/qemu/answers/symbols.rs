@@ -1,6 +1,6 @@
 //! Tests names, callers and coverage in programs as compilers and linkers really make them.
 
-use super::{BUILTIN, Board, CORTEX_M, Guest, X86_64, functions, number, sources};
+use super::{BUILTIN, Board, CORTEX_M, Guest, X86_64, functions, line_of, number, sources};
 use heddle_tests::{is_installed, run, skip};
 use std::process::Command;
 
@@ -87,7 +87,6 @@ fn coverage_of_optimized_code_is_consistent() {
     let Some(guest) = Guest::with_timer(CORTEX_M) else { return };
     let dir = sources("");
     let source = std::fs::read_to_string(sources("guest.c")).unwrap();
-    let line_of = |text: &str| source.lines().position(|line| line.contains(text)).unwrap() + 1;
     let moved = guest.heddle(&format!("profile guest --lcov all.info --lcov-map {dir}=src")).expect(0);
     assert!(moved.err.contains("are not on this host"), "{}", moved.err);
     guest.write("guest.c", &source);
@@ -96,12 +95,14 @@ fn coverage_of_optimized_code_is_consistent() {
         .expect(0);
     let coverage = guest.read("all.info");
     assert_eq!((chosen.err.as_str(), coverage.matches("SF:").count()), ("", 1));
-    for expected in
-        ["FNDA:1,mix\n".into(), "FNDA:1200,leaf\n".into(), format!("DA:{},1\n", line_of("faults++"))]
-    {
+    for expected in [
+        "FNDA:1,mix\n".into(),
+        "FNDA:1200,leaf\n".into(),
+        format!("DA:{},1\n", line_of("guest.c", "faults++")),
+    ] {
         assert!(coverage.contains::<&String>(&expected), "{expected} is not in {coverage}");
     }
-    assert!(!coverage.contains(&format!("DA:{},", line_of("frame[index] = sink"))), "{coverage}");
+    assert!(!coverage.contains(&format!("DA:{},", line_of("guest.c", "frame[index] = sink"))), "{coverage}");
     guest.heddle("profile guest --lcov none.info --lcov-include absent").expect(2);
 
     if !is_installed("genhtml") {

@@ -1,7 +1,7 @@
 //! Tests that chaos scheduling provokes races between QEMU's CPUs, and does no harm to a correct guest.
 
-use super::races::{column, first_interleaving, line_of};
-use super::{AARCH64, Board, Guest, RISCV64, X86_64, sources};
+use super::races::{column, first_interleaving};
+use super::{AARCH64, Board, Guest, RISCV64, X86_64, line_of, sources};
 use heddle_tests::{CommandOutput, count};
 use serde_json::json;
 

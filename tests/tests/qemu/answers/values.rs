@@ -1,6 +1,8 @@
 //! Compares the values that queries print with gdb's, and with those that the guest has computed itself.
 
-use super::{AARCH64, BUILTIN, Board, CORTEX_M, Guest, RISCV32, WITH_FLOATS, X86_64, functions, sources};
+use super::{
+    AARCH64, BUILTIN, Board, CORTEX_M, Guest, RISCV32, WITH_FLOATS, X86_64, functions, line_of, sources,
+};
 use crate::queries::number;
 use heddle_tests::seed;
 use serde_json::{Value, json};
@@ -40,7 +42,7 @@ fn recorded(board: Board) -> Option<Guest> {
 }
 
 fn marked_line() -> String {
-    format!("values.c:{}", super::expressions::marked_line())
+    format!("values.c:{}", line_of("values.c", "@mixed"))
 }
 
 fn column(hits: &[Value], name: &str) -> Vec<Value> {
@@ -128,6 +130,7 @@ fn conditions_limits_and_long_calls_work_across_spans() {
 
     for (question, reason) in [
         ("calls update --print dev->stat", "device has no field stat; the most similar are state"),
+        ("calls update --if *dev", "found a structure"),
         ("calls update --process init", "only for a 64-bit Linux"),
         ("line values.c:2", "the next line with one is"),
         ("line valves.c:40", "no debug information names that file"),
