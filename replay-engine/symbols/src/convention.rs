@@ -5,7 +5,7 @@
 
 use crate::architecture::Architecture::{self, *};
 use crate::types::{Signature, Type};
-use crate::value::{Guest, Location, Value, read_register};
+use crate::value::{Guest, Location, Missing, Value, read_register};
 use std::sync::Arc;
 
 /// The maximum size of a structure that is passed by value, and the maximum number of its nested fields.
@@ -117,7 +117,11 @@ impl Convention {
             }
             Some(class) => results.place(class).map(ResultLocation::Registers),
         };
-        let arguments = signature.parameters.iter().map_while(|(_, ty)| arguments.place(self.classify(ty)?));
+        let place = |(_, ty): &(String, Type)| match ty.is_slice() && architecture != X86 {
+            true => Some(arguments.pair()),
+            false => arguments.place(self.classify(ty)?),
+        };
+        let arguments = signature.parameters.iter().map_while(place);
         Assignment { arguments: arguments.collect(), result }
     }
 
@@ -169,6 +173,15 @@ impl Allocator {
             }
             Class::Words { count, is_pair_aligned } => Some(self.words(count, is_pair_aligned)),
         }
+    }
+
+    /// Places a slice, whose two words Rust passes as separate arguments.
+    fn pair(&mut self) -> Location {
+        let [pointer, length] = [self.words(1, false), self.words(1, false)];
+        Arc::new(move |guest| match [pointer(guest)?, length(guest)?] {
+            [Value::Bytes(first), Value::Bytes(second)] => Ok(Value::Bytes([first, second].concat())),
+            _ => Err(Missing::Unavailable),
+        })
     }
 
     fn float(&mut self, bytes: u64) -> Option<Location> {

@@ -1,13 +1,15 @@
-//! Navigates the entries of a file's DWARF, and finds them by name or address. An invalid entry counts as absent.
+//! Navigates the entries of a file's DWARF, and finds them by address. An invalid entry counts as absent.
 
 pub(crate) mod functions;
 pub(crate) mod lines;
 pub(crate) mod locations;
+pub(crate) mod names;
 mod types;
 
 use crate::discarded::Section;
 use crate::types::{Namespace, Type};
 use gimli::{AttributeValue, DebugInfoOffset, DwAt, DwTag, Operation, Reader, UnitOffset};
+use names::{Ambiguous, Fit, Index, Prefixes};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -27,20 +29,10 @@ pub(crate) struct DebugInfo {
     /// The offset of each unit, in ascending order.
     starts: Vec<usize>,
     units: Mutex<HashMap<usize, Arc<Unit>>>,
+    prefixes: Mutex<HashMap<usize, Prefixes>>,
     index: OnceLock<Index>,
     /// The enumerations by their offsets. Many fields may share a large one.
     enumerations: Mutex<HashMap<usize, Type>>,
-}
-
-/// The offset of the first definition with each key, or `None` if its unit has several values of that name.
-pub(crate) type Index = HashMap<Key, Option<usize>>;
-
-#[derive(PartialEq, Eq, Hash)]
-pub(crate) enum Key {
-    /// A name outside functions. That of an enumerator leads to its enumeration.
-    Name(Namespace, String),
-    /// The variable at this address in the file.
-    Address(u64),
 }
 
 /// A debugging information entry.
@@ -57,19 +49,25 @@ impl DebugInfo {
             dwarf,
             starts,
             units: Mutex::default(),
+            prefixes: Mutex::default(),
             index: OnceLock::new(),
             enumerations: Mutex::default(),
         })
     }
 
-    /// Looks up a definition in all units. The first call reads the whole file.
-    pub fn find(self: &Arc<Self>, key: &Key) -> Option<Entry> {
-        let index = self.index.get_or_init(|| {
-            let mut index = Index::new();
-            self.roots().for_each(|root| root.add_to(&mut index));
-            index
-        });
-        self.entry((*index.get(key)?)?)
+    /// Looks up a definition in all units. The first lookup reads the whole file.
+    pub fn find(
+        self: &Arc<Self>,
+        namespace: Namespace,
+        name: &str,
+        fit: Fit,
+    ) -> Result<Option<Entry>, Ambiguous> {
+        self.index().find(self, namespace, name, fit)
+    }
+
+    /// Returns the variable at an address in the file.
+    pub fn variable_at(self: &Arc<Self>, address: u64) -> Option<Entry> {
+        self.entry(self.index().variable_at(address)?)
     }
 
     /// Returns the entry at an offset in the section.
@@ -91,52 +89,16 @@ impl DebugInfo {
         Some(Entry { info: self.clone(), raw: unit.entry(unit.header.root_offset()).ok()?, unit })
     }
 
+    fn index(self: &Arc<Self>) -> &Index {
+        self.index.get_or_init(|| Index::new(self.roots()))
+    }
+
     fn roots(self: &Arc<Self>) -> impl Iterator<Item = Entry> {
         self.starts.iter().filter_map(|start| self.root(*start))
     }
 }
 
 impl Entry {
-    /// Adds the definitions in the entry's unit to an index.
-    pub fn add_to(&self, index: &mut Index) {
-        let Ok(mut entries) = self.unit.entries_raw(None) else { return };
-        let mut enumeration = 0;
-        let mut function_depth = None;
-        while !entries.is_empty() {
-            let offset = entries.next_offset();
-            let depth = entries.next_depth();
-            let tag = match entries.read_abbreviation() {
-                Ok(None) => continue,
-                Ok(Some(found)) if entries.skip_attributes(found.attributes()).is_ok() => found.tag(),
-                _ => return,
-            };
-            let outer = function_depth.filter(|outer| *outer < depth);
-            function_depth = outer.or((tag == gimli::DW_TAG_subprogram).then_some(depth));
-            let namespace = match tag {
-                gimli::DW_TAG_structure_type
-                | gimli::DW_TAG_class_type
-                | gimli::DW_TAG_union_type
-                | gimli::DW_TAG_enumeration_type => Namespace::Tag,
-                gimli::DW_TAG_typedef | gimli::DW_TAG_base_type => Namespace::Typedef,
-                gimli::DW_TAG_enumerator => Namespace::Enumerator,
-                gimli::DW_TAG_variable => Namespace::Variable,
-                _ => continue,
-            };
-            let Some(entry) = self.at(offset).filter(|entry| !entry.is_declaration()) else { continue };
-            if tag == gimli::DW_TAG_enumeration_type {
-                enumeration = entry.offset();
-            }
-            let name = outer.is_none().then(|| entry.name()).flatten().map(|name| Key::Name(namespace, name));
-            for key in name.into_iter().chain(entry.static_address().map(Key::Address)) {
-                let is_value = matches!(key, Key::Name(Namespace::Variable | Namespace::Enumerator, _));
-                let own = if namespace == Namespace::Enumerator { enumeration } else { entry.offset() };
-                let is_duplicate =
-                    |first: &mut usize| is_value && (self.unit.header.offset().0..own).contains(first);
-                index.entry(key).or_insert(Some(own)).take_if(is_duplicate);
-            }
-        }
-    }
-
     pub fn name(&self) -> Option<String> {
         let owner = self.owner_of(gimli::DW_AT_name)?;
         Some(owner.string(owner.raw.attr_value(gimli::DW_AT_name)?)?.chars().take(NAME_CHARS_MAX).collect())
@@ -168,7 +130,7 @@ impl Entry {
     }
 
     /// Returns whether the entry's unit is optimized, if GCC has compiled it.
-    fn is_optimized_by_gcc(&self) -> Option<bool> {
+    pub fn is_optimized_by_gcc(&self) -> Option<bool> {
         let producer = self.string(self.root()?.raw.attr_value(gimli::DW_AT_producer)?)?;
         let level = producer.strip_prefix("GNU ")?.split(' ').rfind(|word| word.starts_with("-O"));
         Some(level.is_some_and(|level| level != "-O0"))
@@ -198,12 +160,14 @@ impl Entry {
         }
     }
 
+    /// Returns the entry from which this one inherits attributes.
+    fn source(&self) -> Option<Entry> {
+        self.follow(gimli::DW_AT_abstract_origin).or_else(|| self.follow(gimli::DW_AT_specification))
+    }
+
     /// Returns the entry itself if it has an attribute, or else the entry from which it inherits that attribute.
     fn owner_of(&self, name: DwAt) -> Option<Entry> {
-        let origin = |entry: &Entry| {
-            entry.follow(gimli::DW_AT_abstract_origin).or_else(|| entry.follow(gimli::DW_AT_specification))
-        };
-        std::iter::successors(Some(self.clone()), origin)
+        std::iter::successors(Some(self.clone()), Entry::source)
             .take(ORIGINS_MAX)
             .find(|entry| entry.raw.has_attr(name))
     }

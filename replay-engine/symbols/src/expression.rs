@@ -1,14 +1,15 @@
-//! Evaluates C-like expressions in a paused guest. An expression is checked when it is parsed, has no side effects and no
-//! loops, and can only fail for lack of a value.
+//! Evaluates expressions of C, C++ and Rust in a paused guest. An expression is checked when it is parsed, has no side
+//! effects and no loops, and can only fail for lack of a value.
 
 mod format;
 pub(crate) mod parse;
+mod rust;
 mod tokens;
 mod typing;
 
 pub use tokens::split_list;
 
-use crate::types::{Style, Type};
+use crate::types::{PointerKind, Style, Type};
 use crate::value::{Guest, Location, Missing, NoGuest, Value};
 use std::cmp::Ordering;
 
@@ -51,16 +52,20 @@ pub(crate) enum Operator {
     /// A function's result, which is in this location or else at the address that the operand gives.
     Result(Option<Location>),
     Dereference,
+    /// The target of a C++ reference.
+    Referent,
     AddressOf,
     Field {
         offset_bits: u64,
         bits: Option<u64>,
     },
-    /// An element of an array, which need not be in memory.
+    /// An element of an array, which need not be in memory. A third operand is the number of elements.
     Element {
         bytes: u64,
     },
     Convert,
+    /// The `!` of Rust, which inverts the bits of an integer.
+    Complement,
     /// Reads a string from the first operand, whose length the second one gives or limits.
     Text {
         is_terminated: bool,
@@ -159,7 +164,14 @@ impl Expression {
         operator: Operator,
         operands: impl IntoIterator<Item = Expression>,
     ) -> Expression {
-        Expression { ty, operator, operands: operands.into_iter().collect() }
+        let operands = operands.into_iter().collect();
+        match ty {
+            Type::Pointer { bytes, target, kind: PointerKind::Reference } => {
+                let pointer = Expression { ty: (*target).clone().pointer(bytes), operator, operands };
+                Expression { ty: (*target).clone(), operator: Operator::Referent, operands: vec![pointer] }
+            }
+            ty => Expression { ty, operator, operands },
+        }
     }
 
     pub(crate) fn variable(ty: Type, location: Location) -> Expression {
@@ -180,7 +192,9 @@ impl Expression {
         Ok(match self.operator {
             Operator::Known(ref value) => value.clone()?,
             Operator::Variable(ref location) | Operator::Result(Some(ref location)) => location(guest)?,
-            Operator::Dereference | Operator::Result(None) => Value::Memory(left().integer(guest)? as u64),
+            Operator::Dereference | Operator::Referent | Operator::Result(None) => {
+                Value::Memory(left().integer(guest)? as u64)
+            }
             Operator::AddressOf => match left().evaluate(guest)? {
                 Value::Memory(address) => Value::of_integer(address),
                 Value::Bytes(_) => return Err(Missing::Unavailable),
@@ -189,8 +203,15 @@ impl Expression {
                 left().evaluate(guest)?.field(offset_bits, bits, &self.ty, guest)?
             }
             Operator::Element { bytes } => {
-                left().evaluate(guest)?.skip(bytes.wrapping_mul(right().integer(guest)? as u64))
+                let index = right().integer(guest)?;
+                if let Some(count) = self.operands.get(2)
+                    && !(0..count.integer(guest)?).contains(&index)
+                {
+                    return Err(Missing::Undefined);
+                }
+                left().evaluate(guest)?.skip(bytes.wrapping_mul(index as u64))
             }
+            Operator::Complement => Value::of_integer(!left().integer(guest)?),
             Operator::Convert => match (&left().ty, &self.ty) {
                 (_, Type::Float { bytes }) => Value::of_float(left().float(guest)?, *bytes),
                 (_, Type::Integer { style: Style::Bool, .. }) => Value::of_integer(left().is_true(guest)?),

@@ -12,15 +12,17 @@ pub use linux::Syscall;
 
 use crate::architecture::Architecture;
 use crate::convention::{Assignment, Convention, ResultLocation};
+use crate::dwarf::Entry;
 use crate::dwarf::lines::own_blocks;
 use crate::dwarf::locations::CodePoint;
-use crate::dwarf::{Entry, Index, Key};
+use crate::dwarf::names::{Fit, Index};
 use crate::elf_file::ElfFile;
 use crate::expression::parse::{Names, parse};
 use crate::expression::{Expression, ExpressionError, Operator, invalid};
 use crate::types::{Namespace, Signature, Style, Type};
-use crate::value::{Missing, fixed};
+use crate::value::{Location, Missing, Value, fixed};
 use std::cell::OnceCell;
+use std::sync::Arc;
 
 /// The number of words that `arg0` and its successors can name without a signature.
 const RAW_ARGUMENTS: usize = 12;
@@ -55,6 +57,7 @@ struct Unit<'a> {
     root: Entry,
     index: OnceCell<Index>,
     point: CodePoint,
+    /// The function whose names are visible, and its blocks around the instruction.
     blocks: Vec<Entry>,
 }
 
@@ -74,23 +77,27 @@ impl<'a> Scope<'a> {
         let mut call = Call { has_signature: signature.is_some(), ..scope.untyped_call() };
         if let Some(signature) = signature {
             let Assignment { arguments, result } = scope.assign(pc, &signature);
-            let locations = arguments.into_iter().chain(std::iter::repeat(fixed(Err(Missing::Unavailable))));
-            let typed = signature.parameters.into_iter().zip(locations);
-            scope.locals =
-                typed.map(|((name, ty), location)| (name, Expression::variable(ty, location))).collect();
+            let mut arguments = arguments.into_iter();
+            let described = function.iter().flat_map(Entry::variables).filter(Entry::is_parameter);
+            let mut described = Vec::from_iter(described).into_iter();
+            for (name, ty) in signature.parameters {
+                let location = match (arguments.next(), described.next(), &scope.unit) {
+                    (passed, Some(parameter), Some(Unit { point, .. })) => {
+                        argument(&parameter, &ty, point, passed)
+                    }
+                    (passed, ..) => passed,
+                };
+                let location = location.unwrap_or_else(|| fixed(Err(Missing::Unavailable)));
+                scope.locals.push((name, Expression::variable(ty, location)));
+            }
             call.result =
                 (!matches!(signature.result, Type::Void)).then(|| scope.result(signature.result, result));
         } else {
             let shown = &call.raw_arguments[..scope.convention.argument_registers().len().clamp(4, 6)];
             scope.locals = shown.iter().map(|raw| (String::new(), raw.clone())).collect();
         }
-        if let (Some(function), Some(Unit { point, .. })) = (function, &scope.unit) {
-            let parameters = function.variables().into_iter().filter(Entry::is_parameter);
-            for (parameter, (_, value)) in
-                parameters.zip(&mut scope.locals).filter(|(one, _)| !one.needs_prologue(point))
-            {
-                value.operator = Operator::Variable(parameter.location(point));
-            }
+        if let Some(unit) = &mut scope.unit {
+            unit.blocks.truncate(1);
         }
         Scope { call: Some(call), ..scope }
     }
@@ -98,11 +105,13 @@ impl<'a> Scope<'a> {
     /// Returns the scope before an instruction at which a source line starts.
     pub fn of_line(globals: &'a Globals<'a>, pc: u64, file: &str, line: u32) -> Scope<'a> {
         let mut scope = Scope::at(globals, pc);
-        let Some(Unit { point, blocks, .. }) = &scope.unit else { return scope };
+        let Some(Unit { point, blocks, .. }) = &mut scope.unit else { return scope };
+        *blocks = own_blocks(blocks, file, line.into()).to_vec();
         let arguments = if point.is_entry { Scope::of_call(globals, pc).locals } else { vec![] };
-        for variable in own_blocks(blocks, file, line.into()).iter().flat_map(Entry::variables) {
+        for variable in blocks.iter().flat_map(Entry::variables) {
             let Some(name) = variable.name().filter(|name| name != "__func__") else { continue };
-            let is_unmoved = variable.is_parameter() && variable.needs_prologue(point);
+            let is_unmoved = variable.is_parameter()
+                && (variable.needs_prologue(point) || is_widened(&variable.value_type(), point));
             let argument = arguments.iter().find(|(other, _)| is_unmoved && *other == name).cloned();
             let located = || (name, Expression::variable(variable.value_type(), variable.location(point)));
             scope.locals.push(argument.unwrap_or_else(located));
@@ -147,7 +156,7 @@ impl<'a> Scope<'a> {
 
     /// Parses a condition.
     pub fn parse_condition(&self, text: &str) -> Result {
-        parse(text, self)?.scalar(self.word())
+        parse(text, self)?.truth(self.word())
     }
 
     fn at(globals: &'a Globals<'a>, pc: u64) -> Scope<'a> {
@@ -213,7 +222,7 @@ impl<'a> Scope<'a> {
                 Operator::Result(None),
                 [Expression::variable(Type::Void.pointer(self.word()), location)],
             ),
-            None => Expression { ty, ..Expression::missing(Missing::Unavailable) },
+            None => Expression::new(ty, Operator::Known(Err(Missing::Unavailable)), []),
         }
     }
 
@@ -252,15 +261,11 @@ impl<'a> Scope<'a> {
                 }
                 return Ok(Expression::variable(variable.value_type(), variable.location(&unit.point)));
             }
-            if let Some(variable) = unit.find(Namespace::Variable, name)? {
-                return Ok(Expression::variable(variable.value_type(), variable.location(&unit.point)));
-            }
-            if let Some(value) = unit
-                .find(Namespace::Enumerator, name)?
-                .and_then(|entry| globals::enumerator(entry.to_type(), name))
-            {
+            if let Some(value) = self.scoped(unit, name)? {
                 return Ok(value);
             }
+        } else if let Some(name) = name.strip_prefix("::") {
+            return self.globals.value(name);
         }
         if self.is_syscall && self.globals.is_syscall_parameter(name) {
             return Err(ExpressionError::OtherArgument);
@@ -270,6 +275,58 @@ impl<'a> Scope<'a> {
         }
         self.globals.value(name)
     }
+
+    /// Looks up a name in the blocks, classes and namespaces around the instruction, and then in the rest of its unit.
+    fn scoped(&self, unit: &Unit, name: &str) -> Result<Option<Expression>> {
+        if let Some(local) = unit.blocks.iter().rev().find_map(|block| block.local_enumeration(name)) {
+            return Ok(globals::enumerator(local.to_type(), name));
+        }
+        let visible = unit
+            .blocks
+            .first()
+            .filter(|_| !self.convention.is_c)
+            .map(|function| function.visible_prefixes(unit.index()));
+        let (prefixes, name) = match (visible, name.strip_prefix("::"), name.strip_prefix("crate::")) {
+            (_, Some(name), _) => (vec![String::new()], name),
+            (Some(visible), _, Some(name)) => {
+                (Vec::from_iter(visible[0].split_inclusive("::").take(1).map(String::from)), name)
+            }
+            (visible, ..) => (visible.unwrap_or_default(), name),
+        };
+        for qualified in prefixes.iter().map(|prefix| format!("{prefix}{name}")) {
+            if let Some(value) = unit.value(&qualified, Fit::Whole)? {
+                return Ok(Some(value));
+            }
+            if let Some(raw_name) = self.globals.raw_name(&qualified) {
+                return self.globals.value(&raw_name).map(Some);
+            }
+        }
+        // Rust may have imported the name from a module in another unit.
+        if unit.root.is_rust() { Ok(None) } else { unit.value(name, Fit::End) }
+    }
+}
+
+/// Returns the location of a parameter before its function's first instruction. The calling convention has given `passed`.
+fn argument(parameter: &Entry, ty: &Type, point: &CodePoint, passed: Option<Location>) -> Option<Location> {
+    if parameter.needs_prologue(point) || is_widened(ty, point) {
+        return passed;
+    }
+    let described = parameter.location(point);
+    // GCC often describes only the parts of a structure, after it has split them. Clang may not pass an unused one.
+    let Some(passed) =
+        passed.filter(|_| matches!(ty, Type::Struct(_)) && parameter.is_optimized_by_gcc().is_some())
+    else {
+        return Some(described);
+    };
+    Some(Arc::new(move |guest| match described(guest) {
+        Ok(Value::Bytes(bytes)) if bytes.contains(&Err(Missing::OptimizedOut)) => passed(guest),
+        Err(Missing::OptimizedOut) => passed(guest),
+        found => found,
+    }))
+}
+
+fn is_widened(ty: &Type, point: &CodePoint) -> bool {
+    point.function.as_ref().is_some_and(|function| function.widens(ty))
 }
 
 impl Names for Scope<'_> {
@@ -306,24 +363,33 @@ impl Names for Scope<'_> {
         })
     }
 
+    fn is_rust(&self, name: &str) -> bool {
+        self.unit.as_ref().map_or_else(|| self.globals.is_rust(name), |unit| unit.root.is_rust())
+    }
+
     fn find_type(&self, namespace: Namespace, name: &str) -> Option<Type> {
-        let own = self.unit.as_ref().and_then(|unit| unit.find(namespace, name).ok()?);
+        let own = self.unit.as_ref().and_then(|unit| unit.find(namespace, name, Fit::End).ok()?);
         own.map(|entry| entry.to_type()).or_else(|| self.globals.find_type(namespace, name))
     }
 }
 
 impl Unit<'_> {
-    fn find(&self, namespace: Namespace, name: &str) -> Result<Option<Entry>> {
-        let index = self.index.get_or_init(|| {
-            let mut index = Index::new();
-            self.root.add_to(&mut index);
-            index
-        });
-        match index.get(&Key::Name(namespace, name.into())) {
-            Some(None) => invalid(format!(
-                "{name} has several definitions here; add the namespace of a variable, or use a number"
-            )),
-            found => Ok(found.and_then(|offset| self.file.entries.entry((*offset)?))),
+    fn index(&self) -> &Index {
+        self.index.get_or_init(|| Index::new([self.root.clone()].into_iter()))
+    }
+
+    fn find(&self, namespace: Namespace, name: &str, fit: Fit) -> Result<Option<Entry>> {
+        self.index()
+            .find(&self.file.entries, namespace, name, fit)
+            .map_err(|error| globals::ambiguous(name, error))
+    }
+
+    /// Looks up a variable or an enumerator.
+    fn value(&self, name: &str, fit: Fit) -> Result<Option<Expression>> {
+        if let Some(variable) = self.find(Namespace::Variable, name, fit)? {
+            return Ok(Some(Expression::variable(variable.value_type(), variable.location(&self.point))));
         }
+        let enumeration = self.find(Namespace::Enumerator, name, fit)?;
+        Ok(enumeration.and_then(|entry| globals::enumerator(entry.to_type(), name)))
     }
 }

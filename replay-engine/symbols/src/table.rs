@@ -233,6 +233,16 @@ impl Symbols {
         Err(LookupError::Ambiguous(name.into(), listed.join(", ")))
     }
 
+    /// Returns the variables with this qualified name, in which an anonymous namespace has no part.
+    pub(crate) fn variables_called(&self, name: &str) -> impl Iterator<Item = &Symbol> {
+        let last = name.rsplit("::").next().unwrap_or(name);
+        let similar = self
+            .all
+            .iter()
+            .filter(move |symbol| symbol.kind == SymbolKind::Variable && symbol.raw_name.contains(last));
+        similar.filter(move |symbol| symbol.name().replace("(anonymous namespace)::", "") == name)
+    }
+
     /// Returns the symbols with this name or, if there are none, with a longer form of it. The result is not empty.
     /// The name may start with a source file or a module, as in `uart.c:state`.
     fn find(

@@ -29,6 +29,7 @@ pub(crate) enum Type {
     Pointer {
         bytes: u64,
         target: Arc<Type>,
+        kind: PointerKind,
     },
     /// An array, whose count is 0 if it is not known.
     Array {
@@ -37,6 +38,16 @@ pub(crate) enum Type {
     },
     /// A structure, a class or a union.
     Struct(Arc<Struct>),
+}
+
+/// The meaning of a pointer in an expression.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum PointerKind {
+    Plain,
+    /// A reference of C++, which always stands for its target.
+    Reference,
+    /// A reference or a box of Rust, which stands for its target as an operand.
+    RustReference,
 }
 
 /// The way in which an integer is printed.
@@ -109,7 +120,7 @@ impl Type {
 
     /// Returns a pointer of this size to the type.
     pub fn pointer(self, bytes: u64) -> Type {
-        Type::Pointer { bytes, target: Arc::new(self) }
+        Type::Pointer { bytes, target: Arc::new(self), kind: PointerKind::Plain }
     }
 
     /// Returns the size, if it is known.
@@ -132,6 +143,10 @@ impl Type {
             || matches!(self, Type::Pointer { target, .. } if matches!(**target, Type::Function))
     }
 
+    pub fn is_rust_reference(&self) -> bool {
+        matches!(self, Type::Pointer { kind: PointerKind::RustReference, .. })
+    }
+
     pub fn is_char(&self) -> bool {
         matches!(self, Type::Integer { bytes: 1, style: Style::Char, .. })
     }
@@ -143,6 +158,11 @@ impl Type {
     /// Returns the named fields of a structure, including those of its anonymous members and base classes. Its own
     /// fields come first.
     pub fn fields(&self) -> Vec<Field> {
+        self.parts().into_iter().filter(|field| !field.name.is_empty()).collect()
+    }
+
+    /// Like [`Type::fields`], but also returns the structure itself, its anonymous members and its base classes.
+    fn parts(&self) -> Vec<Field> {
         let mut fields = vec![Field { name: String::new(), offset_bits: 0, bits: None, ty: self.clone() }];
         let mut level = 0..1;
         for _ in 0..DEPTH_MAX {
@@ -158,8 +178,36 @@ impl Type {
             }
             level = level.end..fields.len();
         }
-        fields.retain(|field| !field.name.is_empty());
         fields
+    }
+
+    /// Returns whether this is a reference to a slice or to a string of Rust, which has a pointer and a length.
+    pub fn is_slice(&self) -> bool {
+        let Type::Struct(structure) = self else { return false };
+        let has_fields =
+            |layout: &Layout| layout.fields.iter().map(|field| &field.name).eq(["data_ptr", "length"]);
+        (structure.name.starts_with('&') || structure.name.starts_with("alloc::boxed::Box<"))
+            && structure.layout.as_ref().is_some_and(has_fields)
+    }
+
+    /// Returns whether this is a reference to a string of Rust.
+    pub fn is_str(&self) -> bool {
+        matches!(self, Type::Struct(structure) if matches!(structure.name.as_str(), "&str" | "&mut str"))
+            && self.is_slice()
+    }
+
+    /// Returns whether a class derives from `base`, and C++ may have to adjust a pointer to convert between the two.
+    pub fn has_displaced_base(&self, base: &Type) -> bool {
+        let Type::Struct(base) = base else { return false };
+        let mut parts = self.parts().into_iter().skip(1).filter(|part| part.name.is_empty());
+        parts.any(|part| match part.ty {
+            Type::Struct(part_type) => {
+                part.offset_bits != 0 && !base.name.is_empty() && part_type.name == base.name
+            }
+            // This is a virtual base class.
+            Type::Unknown => !matches!(self, Type::Struct(own) if own.name == base.name),
+            _ => false,
+        })
     }
 
     /// Returns the value of one of an enumeration's names.

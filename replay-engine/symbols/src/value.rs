@@ -64,7 +64,7 @@ pub enum Missing {
     Unavailable,
     /// The call does not return before the recording ends.
     NoReturn,
-    /// The expression divides by zero, or shifts too far.
+    /// The expression divides by zero, shifts too far, or exceeds an array of Rust.
     Undefined,
 }
 

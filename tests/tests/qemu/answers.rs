@@ -8,6 +8,7 @@ mod cross_check;
 mod dumps;
 mod expressions;
 mod idle;
+mod languages;
 mod races;
 mod saved;
 mod seeks;

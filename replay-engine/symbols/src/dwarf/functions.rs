@@ -82,14 +82,23 @@ impl Entry {
     /// Returns whether a function does not follow the standard calling convention for its signature.
     pub fn has_own_convention(&self) -> bool {
         let name = gimli::DW_AT_calling_convention;
-        // Without a prototype, C passes a `float` as a `double`.
-        let has_float =
-            || self.signature().parameters.iter().any(|(_, ty)| matches!(ty, Type::Float { bytes: 4 }));
-        (self.is_c() && self.owner_of(gimli::DW_AT_prototyped).is_none() && has_float())
+        self.signature().parameters.iter().any(|(_, ty)| self.widens(ty))
             || self
                 .owner_of(name)
                 .and_then(|owner| owner.number(name))
                 .is_some_and(|convention| convention != 1)
+    }
+
+    /// Returns whether a function receives a parameter of this type as another type. Without a prototype, C passes a
+    /// `float` as a `double`.
+    pub fn widens(&self, ty: &Type) -> bool {
+        matches!(ty, Type::Float { bytes: 4 })
+            && self.is_c()
+            && self.owner_of(gimli::DW_AT_prototyped).is_none()
+    }
+
+    pub fn is_rust(&self) -> bool {
+        self.language() == Some(gimli::DW_LANG_Rust)
     }
 
     pub fn is_c(&self) -> bool {
@@ -118,7 +127,7 @@ impl Entry {
         Some(DwLang(self.root()?.number(gimli::DW_AT_language)? as u16))
     }
 
-    fn origin(&self) -> Entry {
+    pub(super) fn origin(&self) -> Entry {
         let origins =
             std::iter::successors(Some(self.clone()), |entry| entry.follow(gimli::DW_AT_abstract_origin));
         origins.take(ORIGINS_MAX).last().expect("the list starts with the entry itself")

@@ -1,7 +1,8 @@
 //! Converts the entries that describe types.
 
-use super::{Entry, Key};
-use crate::types::{DEPTH_MAX, Field, Layout, Namespace, Style, Type};
+use super::Entry;
+use super::names::Fit;
+use crate::types::{DEPTH_MAX, Field, Layout, Namespace, PointerKind, Style, Type};
 use gimli::{DwAte, Operation};
 
 /// The maximum number of fields or enumerators that are read for one type.
@@ -42,7 +43,8 @@ impl Entry {
             gimli::DW_TAG_pointer_type
             | gimli::DW_TAG_reference_type
             | gimli::DW_TAG_rvalue_reference_type => {
-                self.inner_type(depth).pointer(self.unit.encoding().address_size.into())
+                let bytes = self.unit.encoding().address_size.into();
+                Type::Pointer { bytes, target: self.inner_type(depth).into(), kind: self.pointer_kind() }
             }
             gimli::DW_TAG_typedef
             | gimli::DW_TAG_const_type
@@ -75,13 +77,30 @@ impl Entry {
             gimli::DW_TAG_structure_type | gimli::DW_TAG_class_type | gimli::DW_TAG_union_type => {
                 let entry = self.clone();
                 Type::structure(self.name().unwrap_or_default(), move || match entry.is_declaration() {
-                    true => entry.info.find(&Key::Name(Namespace::Tag, entry.name()?))?.layout(),
+                    true => entry.definition()?.layout(),
                     false => entry.layout(),
                 })
             }
             gimli::DW_TAG_subroutine_type => Type::Function,
             _ => Type::Unknown,
         }
+    }
+
+    fn pointer_kind(&self) -> PointerKind {
+        let is_reference = |name: String| name.starts_with('&') || name.starts_with("alloc::boxed::Box<");
+        match self.tag() {
+            gimli::DW_TAG_pointer_type if self.name().is_some_and(is_reference) => PointerKind::RustReference,
+            gimli::DW_TAG_pointer_type => PointerKind::Plain,
+            _ => PointerKind::Reference,
+        }
+    }
+
+    /// Finds the structure that this entry declares.
+    fn definition(&self) -> Option<Entry> {
+        self.info
+            .index()
+            .find_split(&self.info, Namespace::Tag, &self.prefix(), &self.name()?, Fit::Whole)
+            .ok()?
     }
 
     fn layout(&self) -> Option<Layout> {

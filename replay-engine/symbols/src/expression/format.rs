@@ -23,6 +23,17 @@ impl Expression {
         formatter.text
     }
 
+    /// Returns what the formatted value does not show: the text of a string of Rust, or the name of a function.
+    /// `name_at` returns the name of the function that starts at an address.
+    pub fn detail(&self, guest: &mut dyn Guest, name_at: impl Fn(u64) -> Option<String>) -> Option<String> {
+        if self.ty.is_str() {
+            let word = self.ty.bytes()? / 2;
+            return Some(self.clone().text(None, word).ok()?.format(guest))
+                .filter(|text| text.starts_with('"'));
+        }
+        name_at(self.ty.is_code().then(|| self.integer(guest))?.ok()? as u64)
+    }
+
     /// Returns whether formatting the expression needs a string that an operating system may yet page in.
     pub fn lacks_page(&self, guest: &mut dyn Guest) -> bool {
         let missing = match &self.ty {

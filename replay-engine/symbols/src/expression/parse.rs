@@ -1,7 +1,7 @@
 //! Parses an expression by recursive descent, and resolves its names on the way.
 
 use super::tokens::{self, is_name, next_token};
-use super::{Expression, ExpressionError, Operator, invalid};
+use super::{Expression, ExpressionError, Operator, invalid, rust};
 use crate::architecture::Architecture;
 use crate::types::{Namespace, Style, Type};
 use crate::value::Value;
@@ -19,6 +19,8 @@ type Result<T = Expression> = std::result::Result<T, ExpressionError>;
 pub(crate) trait Names {
     fn architecture(&self) -> Architecture;
     fn value(&self, name: &str) -> Result;
+    /// Returns whether an expression with this name follows the rules of Rust.
+    fn is_rust(&self, name: &str) -> bool;
     fn find_type(&self, namespace: Namespace, name: &str) -> Option<Type>;
 }
 
@@ -27,10 +29,18 @@ struct Parser<'a> {
     names: &'a dyn Names,
     /// The size of a pointer.
     word: u64,
+    is_rust: bool,
 }
 
 pub(crate) fn parse(text: &str, names: &dyn Names) -> Result {
     let mut parser = Parser::new(text, names)?;
+    let mut rest = text;
+    let mut previous = "";
+    parser.is_rust = std::iter::from_fn(|| next_token(&mut rest)).any(|token| {
+        !matches!(std::mem::replace(&mut previous, token), "." | "->")
+            && is_name(token)
+            && names.is_rust(token)
+    });
     let expression = parser.binary(0)?;
     parser.expect("")?;
     Ok(expression)
@@ -47,7 +57,7 @@ impl<'a> Parser<'a> {
         if std::iter::from_fn(|| next_token(&mut rest)).nth(TOKENS_MAX).is_some() {
             return invalid(format!("an expression can have at most {TOKENS_MAX} tokens"));
         }
-        Ok(Parser { rest: text, names, word: names.architecture().word_bytes() })
+        Ok(Parser { rest: text, names, word: names.architecture().word_bytes(), is_rust: false })
     }
 
     /// Returns the next token, which is empty at the end.
@@ -85,8 +95,9 @@ impl<'a> Parser<'a> {
 
     fn binary(&mut self, lowest: usize) -> Result {
         let mut left = self.unary()?;
+        let levels: &[&str] = if self.is_rust { &rust::LEVELS } else { &LEVELS };
         while let Some(level) =
-            (lowest..LEVELS.len()).find(|level| LEVELS[*level].split(' ').any(|one| one == self.peek()))
+            (lowest..levels.len()).find(|level| levels[*level].split(' ').any(|one| one == self.peek()))
         {
             let operator = self.next();
             let mut right = self.binary(level + 1)?;
@@ -99,7 +110,11 @@ impl<'a> Parser<'a> {
                 left = left.binary("|", int(1), self.word)?;
                 right = right.binary("|", int(1), self.word)?;
             }
-            left = left.binary(operator, right, self.word)?;
+            left = match operator {
+                "&&" | "||" => left.truth(self.word)?.binary(operator, right.truth(self.word)?, self.word)?,
+                _ if self.is_rust => rust::binary(left.operand(), operator, right.operand(), self.word)?,
+                _ => left.binary(operator, right, self.word)?,
+            };
         }
         Ok(left)
     }
@@ -125,11 +140,22 @@ impl<'a> Parser<'a> {
         let operator = self.next();
         let operand = self.unary()?;
         match operator {
+            // Released versions have treated a C++ reference as a pointer.
+            "*" if matches!(operand.operator, Operator::Referent)
+                && !matches!(operand.ty, Type::Pointer { .. } | Type::Array { .. }) =>
+            {
+                Ok(operand)
+            }
             "*" => operand.dereference(self.word),
             "&" => Ok(operand.address(self.word)),
             "-" => operand.binary("*", int(-1), self.word),
             "~" => operand.binary("^", int(-1), self.word),
-            _ => operand.scalar(self.word)?.binary("==", int(0), self.word),
+            _ => match operand.operand() {
+                operand if self.is_rust && rust::has_bits(&operand) => {
+                    Ok(Expression::new(operand.ty.clone(), Operator::Complement, [operand]))
+                }
+                operand => operand.scalar(self.word)?.binary("==", int(0), self.word),
+            },
         }
     }
 
@@ -137,9 +163,9 @@ impl<'a> Parser<'a> {
         let mut value = self.primary()?;
         loop {
             if self.accept(".") || self.accept("->") {
-                value = value.field(self.name()?, self.word)?;
+                value = self.member(value)?;
             } else if self.accept("[") {
-                value = value.element(self.binary(0)?, self.word)?;
+                value = value.element(self.binary(0)?, self.is_rust, self.word)?;
                 self.expect("]")?;
             } else {
                 return Ok(value);
@@ -147,10 +173,43 @@ impl<'a> Parser<'a> {
         }
     }
 
+    /// Parses the name of a field, the number of a tuple's field, or the `len()` of a slice or an array.
+    fn member(&mut self, owner: Expression) -> Result {
+        // The tokens would take the fields of `pair.0.1` for one number.
+        let rest = self.rest.trim_start();
+        let (number, rest) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len()));
+        if !number.is_empty() {
+            self.rest = rest;
+            return owner.field(&format!("__{number}"), self.word);
+        }
+        let name = self.name()?;
+        if !self.accept("(") {
+            return owner.field(name, self.word);
+        }
+        let owner = owner.target();
+        match (name, self.accept(")"), &owner.ty) {
+            ("len", true, ty) if ty.is_slice() => owner.field("length", self.word),
+            ("len", true, Type::Array { count, .. }) if self.is_rust => Ok(Expression::constant(
+                Type::integer(self.word, false, Style::Decimal),
+                Value::of_integer(*count),
+            )),
+            _ => invalid(format!(
+                "cannot call {name}; the only method is the len() of a slice or an array in Rust"
+            )),
+        }
+    }
+
     fn primary(&mut self) -> Result {
         match self.peek().bytes().next() {
+            Some(b'0'..=b'9') if self.is_rust => rust::number(self.next(), self.word),
             Some(b'0'..=b'9') => tokens::number(self.next(), self.word),
-            Some(b'"' | b'\'') => tokens::quoted(self.next()),
+            Some(b'"' | b'\'') => {
+                let mut literal = tokens::quoted(self.next())?;
+                if literal.ty.is_char() && !self.is_rust {
+                    literal.ty = self.char_type();
+                }
+                Ok(literal)
+            }
             _ if self.accept("(") => {
                 let inner = self.binary(0)?;
                 self.expect(")").map(|()| inner)
@@ -161,7 +220,10 @@ impl<'a> Parser<'a> {
                     let result = self.call(name)?;
                     self.expect(")").map(|()| result)
                 }
-                name @ ("NULL" | "false" | "true") => Ok(int((name == "true").into())),
+                name @ ("false" | "true") if self.is_rust => {
+                    Ok(int((name == "true").into()).convert(Type::integer(1, false, Style::Bool)))
+                }
+                name @ ("NULL" | "nullptr" | "false" | "true") => Ok(int((name == "true").into())),
                 name => self.names.value(name),
             },
         }
@@ -236,6 +298,14 @@ impl<'a> Parser<'a> {
         Ok(Some(ty))
     }
 
+    fn char_type(&self) -> Type {
+        Type::integer(
+            1,
+            matches!(self.names.architecture(), Architecture::X86 | Architecture::X86_64),
+            Style::Char,
+        )
+    }
+
     fn skip_qualifiers(&mut self) {
         while self.accept("const") || self.accept("volatile") {}
     }
@@ -247,11 +317,7 @@ impl<'a> Parser<'a> {
         match words[..] {
             ["void"] => Type::Void,
             ["bool"] => Type::integer(1, false, Style::Bool),
-            ["char"] => Type::integer(
-                1,
-                matches!(self.names.architecture(), Architecture::X86 | Architecture::X86_64),
-                Style::Char,
-            ),
+            ["char"] => self.char_type(),
             ["float"] => Type::float(4),
             ["double"] => Type::float(8),
             _ if words.contains(&"double") => Type::Unknown,

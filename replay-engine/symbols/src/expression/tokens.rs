@@ -24,7 +24,7 @@ pub fn split_list(text: &str) -> Vec<&str> {
 }
 
 pub(super) fn is_name(token: &str) -> bool {
-    token.starts_with(|c: char| c.is_alphabetic() || "_$".contains(c))
+    token.strip_prefix("::").unwrap_or(token).starts_with(|c: char| c.is_alphabetic() || "_$".contains(c))
 }
 
 /// Splits the first token off `text`.

@@ -1,7 +1,7 @@
 //! Applies C's rules for the types of operators. In all functions, `word` is the size of a pointer.
 
 use super::{Expression, ExpressionError, Operator, invalid};
-use crate::types::{Style, Type};
+use crate::types::{PointerKind, Style, Type};
 use crate::value::{NoGuest, Value};
 use std::cmp::Ordering;
 
@@ -28,7 +28,8 @@ impl Expression {
 
     /// Selects a field of a structure, or of the structure to which a pointer points.
     pub(crate) fn field(self, name: &str, word: u64) -> Result {
-        let base = if matches!(self.ty, Type::Struct(_)) { self } else { self.dereference(word)? };
+        let base = self.target();
+        let base = if matches!(base.ty, Type::Struct(_)) { base } else { base.dereference(word)? };
         let Type::Struct(structure) = &base.ty else {
             return invalid(format!("{} has no field {name}", base.ty.noun()));
         };
@@ -46,6 +47,33 @@ impl Expression {
             "" => format!("the debug information lists no fields of {owner}"),
             similar => format!("{owner} has no field {name}; the most similar are {similar}"),
         })
+    }
+
+    /// Follows the references of Rust.
+    pub(super) fn target(self) -> Expression {
+        match &self.ty {
+            Type::Pointer { target, kind: PointerKind::RustReference, .. } => {
+                Expression::new((**target).clone(), Operator::Dereference, [self]).target()
+            }
+            _ => self,
+        }
+    }
+
+    /// Returns the expression as a condition. Rust has no integers there, so `!` keeps the meaning that it has in C.
+    pub(crate) fn truth(mut self, word: u64) -> Result {
+        match self.operator {
+            Operator::Complement => self.operands.remove(0).truth(word)?.binary("==", long_long(0), word),
+            _ => self.operand().scalar(word),
+        }
+    }
+
+    /// Follows the references of Rust that lead to a number or a string.
+    pub(super) fn operand(self) -> Expression {
+        if !self.ty.is_rust_reference() {
+            return self;
+        }
+        let target = self.clone().target();
+        if target.ty.is_scalar() || target.ty.is_str() { target } else { self }
     }
 
     pub(super) fn address(self, word: u64) -> Expression {
@@ -66,17 +94,31 @@ impl Expression {
         }
     }
 
-    pub(super) fn element(self, index: Expression, word: u64) -> Result {
-        match &self.ty {
-            Type::Array { element, .. } => {
-                let operator = Operator::Element { bytes: stride(element)? };
-                Ok(Expression::new((**element).clone(), operator, [self, index.cast(LONG_LONG, word)?]))
+    /// Selects an element. The index of a slice is always checked, and that of an array if `is_checked` is set.
+    pub(super) fn element(self, index: Expression, is_checked: bool, word: u64) -> Result {
+        let (array, index) = (self.target(), index.operand());
+        let (element, array, count) = match &array.ty {
+            Type::Array { element, count } => {
+                ((**element).clone(), array.clone(), is_checked.then(|| long_long(*count)))
             }
-            _ => self.binary("+", index, word)?.dereference(word),
-        }
+            ty if ty.is_slice() && !ty.is_str() => {
+                let first = array.clone().field("data_ptr", word)?.dereference(word)?;
+                (first.ty.clone(), first, Some(array.field("length", word)?))
+            }
+            Type::Struct(structure) => {
+                return invalid(format!(
+                    "cannot call the operator [] of {}; index one of its fields",
+                    structure.name
+                ));
+            }
+            _ => return array.binary("+", index, word)?.dereference(word),
+        };
+        let operator = Operator::Element { bytes: stride(&element)? };
+        Ok(Expression::new(element, operator, [array, index.cast(LONG_LONG, word)?].into_iter().chain(count)))
     }
 
     pub(super) fn cast(self, ty: Type, word: u64) -> Result {
+        check_conversion(&self.ty, &ty)?;
         match (&self.ty, ty.is_scalar()) {
             (Type::Unknown, _) => Ok(Expression { ty, ..self }),
             (_, true) => Ok(self.scalar(word)?.convert(ty)),
@@ -86,6 +128,12 @@ impl Expression {
 
     /// Reads the string in an array or at an address. Without a length, it ends at a zero byte.
     pub(super) fn text(self, length: Option<Expression>, word: u64) -> Result {
+        if let slice = self.clone().target()
+            && slice.ty.is_slice()
+        {
+            let length = length.map_or_else(|| slice.clone().field("length", word), Ok)?;
+            return slice.field("data_ptr", word)?.text(Some(length), word);
+        }
         let start = match self.ty {
             Type::Text if length.is_none() => return Ok(self),
             Type::Array { .. } => self,
@@ -98,21 +146,27 @@ impl Expression {
     }
 
     pub(super) fn binary(self, operator: &str, right: Expression, word: u64) -> Result {
+        let (left, right) = (self.operand(), right.operand());
+        if left.ty.is_rust_reference() && right.ty.is_rust_reference() && comparison(operator).is_some() {
+            return invalid(
+                "cannot compare the targets of these references; compare their fields, or cast them to u64",
+            );
+        }
+        check_conversion(&left.ty, &right.ty)?;
         let comparison = comparison(operator);
-        if let Some(holds) =
-            comparison.filter(|_| matches!(self.ty, Type::Text) || matches!(right.ty, Type::Text))
-        {
-            if [&self, &right].iter().any(|side| matches!(side.ty, Type::Integer { .. } | Type::Float { .. }))
+        let is_text = |ty: &Type| matches!(ty, Type::Text) || ty.is_str();
+        if let Some(holds) = comparison.filter(|_| is_text(&left.ty) || is_text(&right.ty)) {
+            if [&left, &right].iter().any(|side| matches!(side.ty, Type::Integer { .. } | Type::Float { .. }))
             {
                 return invalid("cannot compare a string with a number; str(ADDRESS) reads a string");
             }
             return Ok(Expression::new(
                 Type::INT,
                 Operator::Compare(holds),
-                [self.text(None, word)?, right.text(None, word)?],
+                [left.text(None, word)?, right.text(None, word)?],
             ));
         }
-        let left = self.scalar(word)?.promote();
+        let left = left.scalar(word)?.promote();
         let right = right.scalar(word)?.promote();
         let arithmetic = Operator::Arithmetic(operator.as_bytes()[0]);
         let common =
@@ -167,8 +221,22 @@ impl Expression {
         }
     }
 
-    fn convert(self, ty: Type) -> Expression {
+    pub(super) fn convert(self, ty: Type) -> Expression {
         Expression::new(ty, Operator::Convert, [self])
+    }
+}
+
+/// Fails if C++ would adjust a pointer of one type to make it a pointer of the other.
+fn check_conversion(from: &Type, to: &Type) -> Result<()> {
+    match (from, to) {
+        (Type::Pointer { target: a, .. }, Type::Pointer { target: b, .. })
+            if a.has_displaced_base(b) || b.has_displaced_base(a) =>
+        {
+            invalid(
+                "cannot convert between these classes, because the base is not at the start; cast to void * for the address",
+            )
+        }
+        _ => Ok(()),
     }
 }
 

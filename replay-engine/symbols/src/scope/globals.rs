@@ -1,7 +1,9 @@
 //! Looks up the global variables, enumerators and types of all of a guest's programs.
 
 use crate::architecture::Architecture;
-use crate::dwarf::Key;
+use crate::dwarf::Entry;
+use crate::dwarf::names::{Ambiguous, Fit};
+use crate::elf_file::ElfFile;
 use crate::expression::{Expression, ExpressionError};
 use crate::symbol::{Symbol, SymbolKind};
 use crate::table::Symbols;
@@ -64,8 +66,7 @@ impl<'a> Globals<'a> {
                     ))
                 }
                 Err(error) => {
-                    let found =
-                        self.find_type(Namespace::Enumerator, name).and_then(|ty| enumerator(ty, name));
+                    let found = self.enumerator(name, Fit::End)?;
                     found.ok_or_else(|| ExpressionError::Invalid(error.to_string()))
                 }
             }
@@ -73,9 +74,40 @@ impl<'a> Globals<'a> {
     }
 
     pub(super) fn find_type(&self, namespace: Namespace, name: &str) -> Option<Type> {
-        let key = Key::Name(namespace, name.into());
-        let in_files = || self.symbols.files().find_map(|file| Some(file.entries.find(&key)?.to_type()));
+        let in_file = |file: &ElfFile| Some(file.entries.find(namespace, name, Fit::End).ok()??.to_type());
+        let in_files = || self.symbols.files().find_map(in_file);
         self.symbols.btf().and_then(|btf| btf.find_type(namespace, name)).or_else(in_files)
+    }
+
+    /// Looks up an enumerator in all files.
+    pub(super) fn enumerator(
+        &self,
+        name: &str,
+        fit: Fit,
+    ) -> std::result::Result<Option<Expression>, ExpressionError> {
+        if let Some(ty) = self.symbols.btf().and_then(|btf| btf.find_type(Namespace::Enumerator, name)) {
+            return Ok(enumerator(ty, name));
+        }
+        let in_file = |file: &ElfFile| file.entries.find(Namespace::Enumerator, name, fit).transpose();
+        let found =
+            self.symbols.files().find_map(in_file).transpose().map_err(|error| ambiguous(name, error))?;
+        Ok(found.and_then(|entry| enumerator(entry.to_type(), name)))
+    }
+
+    /// Returns the name in the symbol table of the variable that has exactly this qualified name.
+    pub(super) fn raw_name(&self, name: &str) -> Option<String> {
+        self.symbols.variables_called(name).next().map(|symbol| symbol.raw_name.to_string())
+    }
+
+    /// Returns whether a name is that of a variable of Rust.
+    pub(super) fn is_rust(&self, name: &str) -> bool {
+        let found =
+            self.symbols.find_variable(name).ok().filter(|found| found[0].kind == SymbolKind::Variable);
+        found.and_then(|found| self.entry_at(found[0].address)).is_some_and(|entry| entry.is_rust())
+    }
+
+    fn entry_at(&self, address: u64) -> Option<Entry> {
+        self.symbols.files().find_map(|file| file.entries.variable_at(address.wrapping_sub(file.bias)))
     }
 
     /// Returns the signature of a function from BTF, which can identify a function only by its name.
@@ -118,9 +150,6 @@ impl<'a> Globals<'a> {
     }
 
     fn type_of(&self, symbol: &Symbol) -> Type {
-        let in_files = |key: &dyn Fn(u64) -> Key| {
-            self.symbols.files().find_map(|file| Some(file.entries.find(&key(file.bias))?.value_type()))
-        };
         let described = match symbol.kind {
             SymbolKind::Function => Some(Type::Function),
             SymbolKind::Variable => {
@@ -134,12 +163,20 @@ impl<'a> Globals<'a> {
                     [symbol].into_iter().chain(originals.filter(|other| {
                         other.bytes == symbol.bytes && programs.may_be_copied(other.address)
                     }));
-                all.find_map(|one| in_files(&|bias| Key::Address(one.address.wrapping_sub(bias))))
+                all.find_map(|one| Some(self.entry_at(one.address)?.value_type()))
             }
             SymbolKind::PerCpu => {
                 let in_btf =
                     self.symbols.btf().and_then(|btf| btf.find_type(Namespace::Variable, &symbol.raw_name));
-                in_btf.or_else(|| in_files(&|_| Key::Name(Namespace::Variable, symbol.raw_name.to_string())))
+                let in_file = |file: &ElfFile| {
+                    Some(
+                        file.entries
+                            .find(Namespace::Variable, &symbol.raw_name, Fit::Whole)
+                            .ok()??
+                            .value_type(),
+                    )
+                };
+                in_btf.or_else(|| self.symbols.files().find_map(in_file))
             }
         };
         let is_word = !symbol.is_size_estimated && matches!(symbol.bytes, 1 | 2 | 4 | 8);
@@ -151,9 +188,16 @@ impl<'a> Globals<'a> {
     }
 }
 
+pub(super) fn ambiguous(name: &str, Ambiguous(choices): Ambiguous) -> ExpressionError {
+    ExpressionError::Invalid(match &choices[..] {
+        [_] => format!("{name} has several definitions with different values; use a number"),
+        _ => format!("{name} has several definitions; write one of {}", choices.join(", ")),
+    })
+}
+
 /// Returns the constant with this name in an enumeration.
 pub(super) fn enumerator(ty: Type, name: &str) -> Option<Expression> {
-    let value = ty.enumerator(name)?;
+    let value = ty.enumerator(name.rsplit("::").next()?)?;
     // In C, an enumerator is an `int`, even if its enumeration is unsigned.
     let ty = match ty {
         Type::Integer { style, .. } if i32::try_from(value).is_ok() => Type::integer(4, true, style),

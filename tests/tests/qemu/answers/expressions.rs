@@ -9,7 +9,7 @@ use heddle_tests::seed;
 const BOARDS: [Board; 5] = [RISCV32, RISCV64, CORTEX_M, AARCH64, X86_64];
 const LEVELS: [&str; 3] = ["-O0 -gdwarf-4", "-Os", "-O2"];
 
-fn evaluate(scope: &Scope, text: &str, mut saved: &Saved) -> String {
+pub fn evaluate(scope: &Scope, text: &str, mut saved: &Saved) -> String {
     scope.parse(text).unwrap_or_else(|error| panic!("{text}: {error}")).format(&mut saved)
 }
 
@@ -74,9 +74,11 @@ fn arguments_are_found_before_the_prologue() {
         ("small", "a: 7, retval: {a = 7, b = -2}"),
         ("floats", "a: 1.5, b: 2, c: -0.1, d: 0.3, retval: -0.1"),
     ];
-    for board in [CORTEX_M, RISCV32].into_iter().chain(super::WITH_FLOATS) {
+    let boards = [CORTEX_M, RISCV32].into_iter().chain(super::WITH_FLOATS);
+    for (board, level) in boards.flat_map(|board| [(board, "-O0"), (board, "-O2")]) {
         let Some(guest) = Guest::new(board) else { continue };
-        let symbols = guest.symbols(&format!("-O0 {}", sources("conventions.c")));
+        let symbols =
+            guest.symbols(&format!("{level} -fno-optimize-sibling-calls {}", sources("conventions.c")));
         let globals = Globals::new(&symbols, board.architecture);
         let moves = calls
             .iter()
@@ -86,7 +88,7 @@ fn arguments_are_found_before_the_prologue() {
             let values = Scope::of_call(&globals, entry.pc).default_values().into_iter();
             let values = values
                 .map(|(name, value)| format!("{name}: {}", value.capture(&mut &*entry).format(&mut &*exit)));
-            assert_eq!(Vec::from_iter(values).join(", "), *expected, "{name} on {}", board.qemu);
+            assert_eq!(Vec::from_iter(values).join(", "), *expected, "{name} on {} {level}", board.qemu);
         }
     }
 }
@@ -97,7 +99,7 @@ fn expressions_agree_with_the_compiler() {
         "1+2*3<<1|64^3&6 k/2 k%4 k>>1 u>>1 k<u u==-1 u+1 -u ~c c<<4 (char)c (short)70000 (uint8_t)k (bool)256 !p p&&!k||c \
          k<1u k<1l k<0xffffffff k<4294967295 010+0b11+'a'+'\\n' 1ll<<40 sizeof(long) sizeof(grid[1]) sizeof(*p) grid[1][2] \
          *(*grid+4) p[-1] *(1+p) p-grid[0] (char*)p-(char*)grid bits.low-9 bits.high (&bits)->wide>>30 (k)-1 (word)-1 \
-         RED+BLUE k<RED hook==on_tick hook!=&on_fault -BLUE (int)(2.5e-1*10) 7/2.0>3"
+         RED+BLUE k<RED hook==on_tick hook!=&on_fault -BLUE (int)(2.5e-1*10) 7/2.0>3 (char)c=='\\xc8'"
             .split(' '),
     );
     let stores =

@@ -34,7 +34,8 @@ impl Guest {
             registers(architecture).map(|(_, name)| format!("output/x ${name}\necho \\n\n")),
         );
         let mut script = format!(
-            "set trust-readonly-sections on
+            "set language c
+            set trust-readonly-sections on
             target remote | exec {} -display none -nic none -serial none -icount shift=5 -S -gdb stdio\n",
             self.board.qemu
         );
@@ -51,7 +52,7 @@ impl Guest {
                 dump binary memory {index}.stack $sp ((unsigned long)$sp|0xfff)+1\n"
             );
         }
-        self.write("script", &format!("{script}dump binary memory code {code} {code}+0x1000\necho @done\n"));
+        self.write("script", &format!("{script}dump binary memory code {code} {code}+0x4000\necho @done\n"));
         let mut gdb = heddle_tests::gdb::command();
         // `kill` may fail, because QEMU exits without an answer.
         gdb.args(["guest.elf", "-x", "script", "-ex", "kill"]).current_dir(&self.dir);

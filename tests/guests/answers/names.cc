@@ -1,0 +1,57 @@
+// A guest in which C++ gives equal names different meanings. `check` stores what the compiler makes of EXPRESSIONS.
+
+extern "C" void on_tick(void) {}
+extern "C" void on_fault(void) {}
+
+int count = 1, level = 2, LIMIT = 3, SIZE = 4;
+long long results[64];
+enum class Light : unsigned char { Idle = 7, Busy = 200 };
+enum Colour { Red = 5, Green };
+
+namespace other {
+int count = 10, level = 20, only_here = 30;
+enum class Light { Idle = -4 };
+}
+
+struct Vector {
+    int *items;
+    int operator[](int index) const { return items[index]; }
+};
+struct Point { int x, y; };
+struct Base {
+    static const int LIMIT = 40;
+    int own = 41;
+};
+struct Second { int later = 42; };
+
+namespace net {
+int count = 50;
+namespace {
+int hidden = 51;
+}
+
+struct Socket : Base, Second {
+    enum Mode { Open = 60, Shut };
+    static int sockets;
+    Light light = Light::Busy;
+    int &linked = level;
+    void check(const int &n, Point &point, int *&cursor, const Vector &vector, Light &&moved, Second *second);
+};
+int Socket::sockets = 70;
+
+__attribute__((noipa)) void Socket::check(const int &n, Point &point, int *&cursor, const Vector &vector, Light &&moved,
+                                          Second *second) {
+    enum { SIZE = 80 };
+    long long *next = results;
+    EXPRESSIONS
+    __asm__ volatile("nop" : : "r"(this), "r"(&n), "r"(&point), "r"(&cursor), "r"(&moved), "r"(&hidden) : "memory"); // @stored
+}
+}
+
+extern "C" void run(void) {
+    int items[] = {8, 9}, *cursor = items;
+    Point point = {-1, 6};
+    net::Socket socket;
+    socket.check(5, point, cursor, Vector{items}, Light::Idle, &socket);
+    finish();
+}

@@ -1,0 +1,145 @@
+//! Checks in process that an expression means what the compiler of C++ or Rust makes of it, or is refused.
+
+use super::expressions::evaluate;
+use super::saved::Saved;
+use super::{CORTEX_M, Guest, RISCV32, RISCV64, X86_64, line_of, sources};
+use heddle_symbols::{Globals, Scope};
+use heddle_tests::run;
+use std::process::Command;
+
+/// Stops at the start of `function`, and at the line of `file` before which the guest has stored `count` results.
+fn save(guest: &Guest, function: u64, file: &str, count: usize) -> [Saved; 2] {
+    let stored = format!("tbreak {file}:{}\ncontinue", line_of(file, "@stored"));
+    let print = format!("set print repeats 0\noutput *(long long *)&results@{count}");
+    let stops = guest.save([(format!("tbreak *{function}\ncontinue"), String::new()), (stored, print)]);
+    stops.try_into().ok().unwrap()
+}
+
+fn assert_stored(scope: &Scope, expressions: &[&str], saved: &Saved) {
+    let results = Vec::from_iter(saved.output.trim().trim_matches(['{', '}']).split(", "));
+    let found = expressions.iter().map(|text| (*text, evaluate(scope, &format!("(int64_t)({text})"), saved)));
+    let expected = expressions.iter().enumerate().map(|(index, text)| (*text, results[index].to_string()));
+    assert_eq!(Vec::from_iter(found), Vec::from_iter(expected));
+}
+
+fn assert_refused(scope: &Scope, cases: &[(&str, &str)]) {
+    for (text, reason) in cases {
+        let error = scope.parse(text).err().expect(text).to_string();
+        assert!(error.contains(reason), "{text}: {error}");
+    }
+}
+
+#[test]
+fn expressions_agree_with_the_cxx_compiler() {
+    let expressions = Vec::from_iter(
+        "n n==5 n>100 n+1 -n sizeof(n) point.y sizeof(point) *cursor cursor[1] cursor!=nullptr &linked==&::level linked \
+         count ::count other::count net::count level other::level hidden LIMIT Base::LIMIT ::LIMIT SIZE ::SIZE own later \
+         sockets Socket::sockets Open Mode::Shut net::Socket::Shut Green Colour::Red Light::Busy other::Light::Idle \
+         light==Light::Busy moved==Light::Idle vector.items[1]"
+            .split(' '),
+    );
+    let stores = String::from_iter(expressions.iter().map(|text| format!("*next++ = (long long)({text}); ")));
+    for (board, options) in [(RISCV64, "-O0"), (RISCV32, "-O0 -gdwarf-4")] {
+        let Some(guest) = Guest::new(board) else { continue };
+        guest.write("stores.h", &format!("#define EXPRESSIONS {stores}"));
+        let symbols =
+            guest.symbols(&format!("{options} -fno-exceptions -include stores.h {}", sources("names.cc")));
+        let globals = Globals::new(&symbols, board.architecture);
+        let function = symbols.find_functions("Socket::check").unwrap()[0];
+        let [entry, stored] = save(&guest, function, "names.cc", expressions.len());
+        let line = line_of("names.cc", "@stored") as u32;
+        assert_stored(&Scope::of_line(&globals, stored.pc, "names.cc", line), &expressions, &stored);
+
+        let scope = Scope::of_call(&globals, function);
+        for (text, expected) in
+            [("n", "5"), ("*n", "5"), ("point->x", "-1"), ("(*point).y", "6"), ("only_here", "30")]
+        {
+            assert_eq!(evaluate(&scope, text, &entry), expected, "{text}");
+        }
+        assert_refused(
+            &scope,
+            &[
+                ("vector[1]", "cannot call the operator [] of Vector"),
+                ("Idle", "write one of Light::Idle, other::Light::Idle"),
+                ("second == this", "the base is not at the start"),
+                ("(struct Second *)this", "the base is not at the start"),
+            ],
+        );
+        let anywhere = Scope::anywhere(&globals);
+        assert_eq!(
+            ["count", "net::count", "Light::Idle"].map(|text| evaluate(&anywhere, text, &entry)),
+            ["1", "50", "Idle"]
+        );
+    }
+}
+
+#[test]
+fn expressions_agree_with_the_rust_compiler() {
+    let expressions = Vec::from_iter(
+        "v[1];v[v.len() - 1];s.len();*r;r + 1;r == same;a[2];a.len();p.y;t.0;t.1.0;t.1.1 & 1 << 40 != 0;!byte;byte << 1;\
+         byte & !0x10 == 0xe0;!(byte & 0x30);FLAGS & 1 == 0;FLAGS == !0;!FLAGS;010 + 1_000;!(*r < 0);(byte > 1) & (*r > 1);\
+         COUNT;crate::COUNT;Light::Idle"
+            .split(';'),
+    );
+    let Some(guest) = Guest::new(X86_64) else { return };
+    guest.write(
+        "values.rs",
+        &format!("[{}]", String::from_iter(expressions.iter().map(|text| format!("({text}) as i64,")))),
+    );
+    guest.write("main.c", "void on_tick(void) {} void on_fault(void) {}
+        void *memcpy(char *to, volatile char *from, long count) { while (count--) to[count] = from[count]; return to; }");
+    let mut rustc = Command::new("rustc");
+    rustc.args(
+        "--crate-type=lib --emit=obj -g -Cpanic=abort -Crelocation-model=static -Cdebug-assertions=off"
+            .split(' '),
+    );
+    rustc.args(["--edition=2024", &sources("slices.rs"), "-o"]).arg(guest.dir.path().join("slices.o"));
+    run(rustc.env("EXPRESSIONS", guest.dir.path().join("values.rs")), b"").expect(0);
+    // The guest never panics.
+    let symbols = guest.symbols("main.c slices.o -Wl,--unresolved-symbols=ignore-all -fno-builtin");
+    let globals = Globals::new(&symbols, X86_64.architecture);
+    let function = symbols.find_functions("net::check").unwrap()[0];
+    let [entry, stored] = save(&guest, function, "slices.rs", expressions.len());
+    let scope = Scope::of_line(&globals, stored.pc, "slices.rs", line_of("slices.rs", "@stored") as u32);
+    assert_stored(&scope, &expressions, &stored);
+    for (text, expected) in
+        [("v[3]", "<undefined>"), ("a[-1]", "<undefined>"), ("light == Light::Busy", "1"), ("p->x", "1")]
+    {
+        assert_eq!(evaluate(&scope, text, &stored), expected, "{text}");
+    }
+    assert_refused(
+        &scope,
+        &[("p == p", "cannot compare the targets"), ("v.first()", "cannot call first"), ("s[0]", "[]")],
+    );
+    assert_eq!(scope.parse_condition("!byte").unwrap().is_true(&mut &stored), Ok(false));
+
+    let scope = Scope::of_call(&globals, function);
+    for (text, expected) in
+        [("v[1]", "-7"), ("s == \"hello\"", "1"), ("str(s)", "\"hello\""), ("r == -5", "1")]
+    {
+        assert_eq!(evaluate(&scope, text, &entry), expected, "{text}");
+    }
+    assert_eq!(scope.parse("s").unwrap().detail(&mut &entry, |_| None).unwrap(), "\"hello\"");
+    assert_eq!(evaluate(&Scope::anywhere(&globals), "FLAGS & 1 == 0", &entry), "1");
+}
+
+#[test]
+fn optimized_c_arguments_are_right_or_missing() {
+    let source = "void on_tick(void) {} void on_fault(void) {} struct point { short x, y; }; float sink;
+        __attribute__((noipa)) void use(int v) {}
+        __attribute__((noipa)) struct point move(struct point p) { use(p.x); use(p.y); p.x++; return p; }
+        __attribute__((noipa)) void old(f) float f; { sink = f; }
+        void run(void) { move((struct point){-3, 4}); old(1.5); finish(); }";
+    for board in [RISCV32, CORTEX_M] {
+        let Some(guest) = Guest::new(board) else { continue };
+        guest.write("main.c", source);
+        // The guest stops before it converts the number.
+        let symbols = guest.symbols("main.c -Wl,--unresolved-symbols=ignore-all");
+        let globals = Globals::new(&symbols, board.architecture);
+        let stops =
+            guest.save(["move", "old"].map(|name| (format!("tbreak *{name}\ncontinue"), String::new())));
+        let value =
+            |index: usize, name| evaluate(&Scope::of_call(&globals, stops[index].pc), name, &stops[index]);
+        assert_eq!([value(0, "p"), value(1, "f")], ["{x = -3, y = 4}", "<unavailable>"]);
+    }
+}
