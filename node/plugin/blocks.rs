@@ -26,6 +26,7 @@ use heddle_observe::cursor::Cursor;
 use heddle_observe::hits::{Kind, RawHit};
 use heddle_observe::instructions::{Exit, InstructionSet};
 use heddle_observe::job::{FunctionAt, Goal, Job, NO_FUNCTION, SpanFacts};
+use heddle_observe::probe_messages::Arrival;
 use heddle_observe::races::{Continuation, RaceDetector};
 use heddle_observe::summary::CallList;
 use heddle_observe::trap_log::{self, Logged};
@@ -282,7 +283,15 @@ impl Blocks {
             }
             self.leave(next.pc.get());
         }
-        PROBE.with(|probe| probe.arrive(next.pc.get(), next.is_inner.get()));
+        PROBE.with(|probe| {
+            // The cursor follows the blocks only in a search for calls. A CPU starts its turn with an empty segment.
+            let is_known = || matches!(self.job.goal, Goal::Calls(_)) && !current.sizes.is_empty();
+            let arrival = || if is_known() { Arrival::of(&self.cursor) } else { Arrival::UNKNOWN };
+            probe.arrive(next.pc.get(), next.is_inner.get(), arrival);
+            if self.cursor.exit == Exit::Call && is_known() {
+                probe.call(current.end.get());
+            }
+        });
         self.arrive(next.pc.get(), next.shift(), next.function);
         if next.is_point.get()
             || (next.can_move && matches!(self.job.goal, Goal::Loads) && self.is_new_load(next))

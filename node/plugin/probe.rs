@@ -12,7 +12,7 @@ use core::ffi::CStr;
 use heddle_observe::call_tree::Switch;
 use heddle_observe::hits::{Kind, RawHit, Window, number};
 use heddle_observe::job::SpanFacts;
-use heddle_observe::probe_messages::{COMMAND_BYTES, Command, PIECE_BYTES, Reason, Reply, Stop};
+use heddle_observe::probe_messages::{Arrival, COMMAND_BYTES, Command, PIECE_BYTES, Reason, Reply, Stop};
 
 const FILTER_SLOTS: usize = 4096;
 
@@ -83,20 +83,38 @@ fn slot(pc: u64) -> usize {
 impl Probe {
     /// Notes that the instruction at `pc` is about to run, and stops if a call has returned there.
     #[inline(always)]
-    pub fn arrive(&mut self, pc: u64, is_inside_block: bool) {
+    pub fn arrive(&mut self, pc: u64, is_inside_block: bool, arrival: impl FnOnce() -> Arrival) {
         self.is_inside_block = is_inside_block;
         if !is_inside_block && self.filter[slot(pc)] > 0 {
-            self.check_return(pc);
+            self.check_return(pc, arrival());
+        }
+    }
+
+    /// Notes that the CPU has made a call with this return address, and stops if that may replace a watched call.
+    #[inline(always)]
+    pub fn call(&mut self, return_address: u64) {
+        if self.filter[slot(return_address)] > 0 {
+            self.check_call(return_address);
         }
     }
 
     #[inline(never)]
-    fn check_return(&mut self, pc: u64) {
+    fn check_call(&mut self, pc: u64) {
+        let Some((_, &register)) = self.watches.range((pc, 0)..=(pc, u64::MAX)).next() else { return };
+        let sp = number(self.registers.read(register), false);
+        // On x86, the call has pushed a word.
+        if self.watches.range((pc, sp)..=(pc, sp.saturating_add(8))).next().is_some() {
+            self.stop(Reason::Call, RawHit::new(Kind::Point, 0, running(), pc));
+        }
+    }
+
+    #[inline(never)]
+    fn check_return(&mut self, pc: u64, arrival: Arrival) {
         let Some((_, &register)) = self.watches.range((pc, 0)..=(pc, u64::MAX)).next() else { return };
         let sp = number(self.registers.read(register), false);
         if self.watches.remove(&(pc, sp)).is_some() {
             self.filter[slot(pc)] -= 1;
-            self.stop(Reason::Return, RawHit::new(Kind::Point, 0, running(), pc));
+            self.stop(Reason::Return, arrival.into_hit(RawHit::new(Kind::Point, 0, running(), pc)));
         }
     }
 

@@ -45,10 +45,12 @@ export function listing({ code, pc }) {
   return h("div.listing", null, code.map(row));
 }
 
-/** @type {(values: [string, string][]) => HTMLElement} */
-export const valueList = (values) =>
+/** @type {(hit: {values: [string, string][], details: Record<string, string>}) => HTMLElement} */
+export const valueList = ({ values, details }) =>
   h(
     "div.values",
     null,
-    values.map(([name, value]) => h("code", null, h("span.muted", null, `${name} = `), value)),
+    values.map(([name, value]) =>
+      h("code", null, h("span.muted", null, `${name} = `), value, Object.hasOwn(details, name) && ` <${details[name]}>`),
+    ),
   );

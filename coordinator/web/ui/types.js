@@ -180,6 +180,7 @@
  * @typedef {{icount: number, kind: string, cpu: number | null, at: Frame | null, address: string | null,
  *   bytes: number | null, value: string | null, text: string | null, values: [string, string][],
  *   related: Frame | null, syscall: string | null, backtrace: Frame[], unmatched: string | null,
+ *   details: Record<string, string>,
  *   overwritten: {is_write: boolean, memory: string, pid: number | null} | null}} Hit
  * @typedef {{address: string, name: string, pid: number | null, tid: number | null}} GuestTask
  * @typedef {{tasks: GuestTask[], cpus: Record<string, [number, number][]>, end: number | null}} TaskLanes

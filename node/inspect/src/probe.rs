@@ -16,6 +16,7 @@ use anyhow::{Result, bail};
 use backtrace::AtHit;
 use heddle_observe::call_tree::Switch;
 use heddle_observe::hits::{Kind, RawHit, Window, overlap};
+use heddle_observe::probe_messages::Arrival;
 use heddle_proto::query::values::HitValues;
 use heddle_symbols::{
     Architecture, Expression, Guest, Load, Missing, NoGuest, Process, Register, ReturnPoint, Symbols,
@@ -66,7 +67,8 @@ pub struct Capture {
 
 #[derive(Clone)]
 enum Captured {
-    Formatted(String),
+    /// The text of the value, and its detail.
+    Formatted(String, Option<String>),
     Waiting(Expression),
 }
 
@@ -133,9 +135,7 @@ impl Probe {
             && let Some(point) = return_point(guest).filter(|point| self.open.contains_key(point))
             && (hit.related == point.pc || site.syscall.is_some())
         {
-            for abandoned in self.take_open(point, AddressSpace::of(guest, site.architecture)) {
-                self.close(abandoned, Err(Missing::NoReturn));
-            }
+            self.abandon(point, guest);
         }
         // An early hit may yet move back by one instruction.
         (self.wants_hits() && (self.window.from..=self.window.before).contains(&hit.icount)).then_some(())?;
@@ -167,7 +167,7 @@ impl Probe {
         };
         let capture = |(_, expression): &(String, Expression)| match expression.capture(guest) {
             rest if must_wait(&rest, guest) => Captured::Waiting(rest),
-            known => Captured::Formatted(known.format(guest)),
+            known => Captured::Formatted(known.format(guest), self.detail(&known, hit, guest)),
         };
         let values = Vec::from_iter(site.values.iter().map(capture));
         let waits = values.iter().any(|value| matches!(value, Captured::Waiting(_)))
@@ -204,20 +204,31 @@ impl Probe {
     }
 
     /// Closes the calls that return to the instruction at `pc`. Returns that point if other processes still wait for it.
-    pub fn arrive(&mut self, pc: u64, guest: &mut dyn Guest) -> Option<ReturnPoint> {
+    pub fn arrive(&mut self, pc: u64, arrival: Arrival, guest: &mut dyn Guest) -> Option<ReturnPoint> {
         let architecture = self.architecture_at(pc)?;
         let point = ReturnPoint {
             pc,
             sp: guest.register(architecture, Register::Dwarf(architecture.stack_pointer()))?,
         };
         let address_space = self.open.contains_key(&point).then(|| AddressSpace::of(guest, architecture))?;
+        let has_returned = self.is_return(pc, arrival, architecture, guest);
         for call in self.take_open(point, address_space) {
             match call.capture.address_space.root == address_space.root || pc >> 63 == 0 {
+                _ if !has_returned => self.close(call, Err(Missing::NoReturn)),
                 true => self.close(call, Ok(guest)),
                 false => self.close(call, Ok(&mut KernelOnly(guest))),
             }
         }
         self.open.contains_key(&point).then_some(point)
+    }
+
+    /// Closes the calls that would return at `point`, because the CPU makes a new call with that point.
+    pub fn abandon(&mut self, point: ReturnPoint, guest: &mut dyn Guest) {
+        let Some(calls) = self.open.get(&point) else { return };
+        let address_space = AddressSpace::of(guest, calls[0].capture.site.architecture);
+        for call in self.take_open(point, address_space) {
+            self.close(call, Err(Missing::NoReturn));
+        }
     }
 
     /// Returns the points at which open calls will return.
@@ -259,6 +270,31 @@ impl Probe {
         ))
     }
 
+    /// Returns whether the CPU has reached a return address by returning. After an exception or a `longjmp`, the caller
+    /// may jump there. A jump that returns has the address in a register. It is not the link register, where the
+    /// address may be left over from the call.
+    fn is_return(
+        &self,
+        pc: u64,
+        arrival: Arrival,
+        architecture: Architecture,
+        guest: &mut dyn Guest,
+    ) -> bool {
+        let is_unwinder = self.symbols().function_at(arrival.function).is_some_and(|function| {
+            ["_Unwind_RaiseException", "_Unwind_Resume"]
+                .iter()
+                .any(|name| function.raw_name.starts_with(name))
+        });
+        let holds_pc = |number| {
+            guest.register(architecture, Register::Dwarf(number)).is_some_and(|value| value | 1 == pc | 1)
+        };
+        !is_unwinder
+            && (!arrival.is_jump
+                || (0..architecture.general_registers())
+                    .filter(|number| *number != architecture.link_register())
+                    .any(holds_pc))
+    }
+
     /// Removes the calls that return at `point`. Processes can have their stacks at the same address.
     fn take_open(&mut self, point: ReturnPoint, address_space: AddressSpace) -> Vec<OpenCall> {
         let is_own = |call: &OpenCall| {
@@ -293,14 +329,32 @@ impl Probe {
             );
             return self.store.release(slot);
         }
-        let texts = capture.values.into_iter().map(|value| match value {
-            Captured::Formatted(text) => text,
-            Captured::Waiting(expression) => rest(expression).format(guest),
-        });
         let mut values = capture.backtrace;
-        values.values = capture.site.values.iter().map(|(name, _)| name.clone()).zip(texts).collect();
+        for (value, (name, _)) in capture.values.into_iter().zip(&capture.site.values) {
+            let (text, detail) = match value {
+                Captured::Formatted(text, detail) => (text, detail),
+                Captured::Waiting(expression) => {
+                    let expression = rest(expression);
+                    (expression.format(guest), self.detail(&expression, &hit, guest))
+                }
+            };
+            values.values.push((name.clone(), text));
+            values.details.extend(detail.map(|detail| (name.clone(), detail)));
+        }
         values.syscall = capture.site.syscall.clone();
         self.store.fill(slot, hit, &values);
+    }
+
+    fn detail(&self, value: &Expression, hit: &RawHit, guest: &mut dyn Guest) -> Option<String> {
+        // The lowest bit of a pointer to Thumb code is set.
+        let name_at = |address: u64| {
+            let function =
+                self.symbols().function_at(address).filter(|function| function.address | 1 == address | 1);
+            function.map(|function| function.name().into_owned())
+        };
+        value.detail(guest, |address| {
+            name_at(address.wrapping_add(hit.pc_shift)).or_else(|| name_at(address)).filter(|_| address != 0)
+        })
     }
 
     fn backtrace(&self, hit: &RawHit, architecture: Architecture, guest: &mut dyn Guest) -> HitValues {

@@ -6,9 +6,10 @@ use heddle_observe::call_tree::Switch;
 use heddle_observe::code_pages::PAGE;
 use heddle_observe::hits::{HitLog, Kind, RawHit};
 use heddle_observe::job::Job;
+use heddle_observe::probe_messages::Arrival;
 use heddle_replay_engine::machine::observe::Interest;
 use heddle_replay_engine::machine::{Machine, MemoryView};
-use heddle_symbols::{Architecture, Guest, NoGuest, Register};
+use heddle_symbols::{Architecture, Guest, NoGuest, Register, ReturnPoint};
 use std::sync::{Arc, mpsc};
 
 pub(super) type HitWriter = Box<dyn FnMut(&[u8]) + Send>;
@@ -31,6 +32,11 @@ pub(super) struct Hart<'a> {
 /// Returns a hit at the machine's next instruction.
 pub(super) fn hit_at(machine: &Machine, kind: Kind) -> RawHit {
     RawHit::new(kind, machine.icount(), machine.current_hart() as u8, machine.hart().pc)
+}
+
+/// Returns the breakpoints for a return address: the address itself, and those at which its call can start.
+pub(super) fn around(return_address: u64) -> Vec<u64> {
+    [0, 2, 4].map(|bytes| return_address.wrapping_sub(bytes)).into()
 }
 
 impl Hart<'_> {
@@ -58,7 +64,7 @@ impl Hits {
                 .probe
                 .iter()
                 .flat_map(Probe::awaited)
-                .map(|point| point.pc)
+                .flat_map(|point| around(point.pc))
                 .chain(others)
                 .collect(),
             page_breakpoints: in_programs.into_iter().map(|address| (address % PAGE) as u16).collect(),
@@ -66,7 +72,7 @@ impl Hits {
         }
     }
 
-    /// Adds a hit. Returns the address at which the probe needs a call of [`Hits::arrive`], if there is one.
+    /// Adds a hit. Returns the return address [`around`] which the probe needs calls of [`Hits::arrive`], if any.
     pub(super) fn push(&mut self, machine: &Machine, hit: RawHit) -> Option<u64> {
         let hit = RawHit {
             pc_shift: Shifts::default().get(&self.job.programs, machine, hit.cpu.into(), hit.pc),
@@ -94,13 +100,16 @@ impl Hits {
         }
     }
 
-    /// Completes the hits whose calls return to the machine's next instruction.
-    pub(super) fn arrive(&mut self, machine: &Machine) {
-        if let Some(probe) = &mut self.probe {
-            probe.arrive(
-                machine.hart().pc,
-                &mut Hart { view: machine.view(), number: machine.current_hart() as u8 },
-            );
+    /// Completes the hits whose calls return to the machine's next instruction, or are replaced by it.
+    pub(super) fn arrive(&mut self, machine: &Machine, arrival: Arrival) {
+        let Some(probe) = &mut self.probe else { return };
+        let pc = machine.hart().pc;
+        let hart = &mut Hart { view: machine.view(), number: machine.current_hart() as u8 };
+        probe.arrive(pc, arrival, hart);
+        let mut opcode = [0];
+        if machine.peek(pc, &mut opcode) == 1 {
+            let next = pc.wrapping_add(if opcode[0] & 3 == 3 { 4 } else { 2 });
+            probe.abandon(ReturnPoint { pc: next, sp: machine.hart().x[2] }, hart);
         }
     }
 

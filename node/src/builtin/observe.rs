@@ -2,7 +2,7 @@
 
 use super::accesses::AccessFinder;
 use super::execution::{Attempt, replay_confirmed};
-use super::hits::{Hits, hit_at};
+use super::hits::{Hits, around, hit_at};
 use super::profiler::Profiler;
 use super::races::RaceFinder;
 use super::range::run_to;
@@ -16,6 +16,7 @@ use heddle_inspect::replayer::Observed;
 use heddle_observe::counts::SpanCounts;
 use heddle_observe::hits::{Kind, RawHit, Window};
 use heddle_observe::job::{Goal, Job};
+use heddle_observe::probe_messages::Arrival;
 use heddle_replay_engine::machine::hart::Trap;
 use heddle_replay_engine::machine::observe::{BlockExit, ExecutedBlock, Interest, Observer};
 use heddle_replay_engine::machine::{Execution, Machine};
@@ -171,11 +172,16 @@ impl Observer for PointFinder {
         self.breakpoints.clone()
     }
 
-    fn breakpoint(&mut self, machine: &Machine) -> Option<u64> {
-        self.hits.arrive(machine);
+    fn breakpoint(&mut self, machine: &Machine) -> Vec<u64> {
+        self.hits.arrive(machine, Arrival::UNKNOWN);
         let hit = hit_at(machine, Kind::Point);
         let shift = self.shifts.get(&self.job.programs, machine, hit.cpu.into(), hit.pc);
-        self.job.is_point(hit.pc.wrapping_add(shift)).then(|| self.hits.push(machine, hit))?
+        self.job
+            .is_point(hit.pc.wrapping_add(shift))
+            .then(|| self.hits.push(machine, hit))
+            .flatten()
+            .map(around)
+            .unwrap_or_default()
     }
 
     fn trap(&mut self, _: &Machine, _: Trap) {

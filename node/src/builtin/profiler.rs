@@ -1,6 +1,6 @@
 //! Feeds the blocks that the built-in machine executes to a call tree, to count instructions and to find calls.
 
-use super::hits::{Hits, hit_at};
+use super::hits::{Hits, around, hit_at};
 use super::shifts::Shifts;
 use heddle_observe::call_tree::{CallTree, Switch};
 use heddle_observe::code_pages::PAGE;
@@ -9,6 +9,7 @@ use heddle_observe::cursor::Cursor;
 use heddle_observe::hits::{Kind, RawHit};
 use heddle_observe::instructions::Exit;
 use heddle_observe::job::{FunctionAt, Goal, Job, NO_FUNCTION};
+use heddle_observe::probe_messages::Arrival;
 use heddle_observe::summary::CallList;
 use heddle_replay_engine::machine::Machine;
 use heddle_replay_engine::machine::hart::Trap;
@@ -270,9 +271,11 @@ impl Observer for Profiler {
         Interest { blocks: true, ..self.hits.breakpoints(breakpoints) }
     }
 
-    fn breakpoint(&mut self, machine: &Machine) -> Option<u64> {
-        self.hits.arrive(machine);
-        self.enter_mapped(machine)
+    fn breakpoint(&mut self, machine: &Machine) -> Vec<u64> {
+        let (cursor, end) = &self.harts[machine.current_hart()];
+        // A hart has no last block at the start of a span.
+        self.hits.arrive(machine, if *end == 0 { Arrival::UNKNOWN } else { Arrival::of(cursor) });
+        self.enter_mapped(machine).map(around).unwrap_or_default()
     }
 
     fn blocks(&mut self, machine: &Machine, mut icount: u64, blocks: &[ExecutedBlock]) {

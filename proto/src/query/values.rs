@@ -2,6 +2,7 @@
 
 use super::{Frame, Hit};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The expressions to evaluate at each hit of a search.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +38,9 @@ impl ValueRequest {
 pub struct HitValues {
     /// The text of each expression, and its formatted value.
     pub values: Vec<(String, String)>,
+    /// By the text of its expression, the function to which a value points, or the quoted text of a string of Rust.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub details: BTreeMap<String, String>,
     /// The stack, innermost frame first.
     pub backtrace: Vec<Frame>,
     /// The file of a process for whose frames no symbol file matches.

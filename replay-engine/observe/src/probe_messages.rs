@@ -4,7 +4,10 @@
 //! each command that asks for something with a [`Reply`]. Every message fits one atomic write.
 
 use crate::call_tree::Switch;
+use crate::cursor::Cursor;
 use crate::hits::RawHit;
+use crate::instructions::Exit;
+use crate::job::NO_FUNCTION;
 use crate::words::{to_bytes, to_words};
 use alloc::vec::Vec;
 
@@ -24,8 +27,40 @@ pub enum Reason {
     Hit,
     /// The search has a hit whose icount is not known yet. The same hit follows later with [`Reason::Hit`].
     EarlyHit,
-    /// The CPU has reached a watched address with the watched stack pointer. That watch has been removed.
+    /// The CPU has reached a watched address with the watched stack pointer. That watch has been removed. The hit
+    /// carries the [`Arrival`].
     Return,
+    /// The CPU has made a call whose return address, and probably whose stack pointer, is watched.
+    Call,
+}
+
+/// The way in which a CPU has reached a return address.
+#[derive(Clone, Copy, Debug)]
+pub struct Arrival {
+    /// Whether the last instruction was a plain jump.
+    pub is_jump: bool,
+    /// The function of that instruction, or [`NO_FUNCTION`].
+    pub function: u64,
+}
+
+impl Arrival {
+    /// The arrival from code that was not observed.
+    pub const UNKNOWN: Arrival = Arrival { is_jump: false, function: NO_FUNCTION };
+
+    /// Describes the arrival of a cursor that has left a block, and has not entered the next one.
+    pub fn of(cursor: &Cursor) -> Arrival {
+        Arrival { is_jump: cursor.exit == Exit::Jump, function: cursor.function }
+    }
+
+    /// Stores the arrival in the hit of a [`Reason::Return`].
+    pub fn into_hit(self, hit: RawHit) -> RawHit {
+        RawHit { address: self.function, related: self.is_jump.into(), ..hit }
+    }
+
+    /// Reverses [`Arrival::into_hit`].
+    pub fn from_hit(hit: &RawHit) -> Arrival {
+        Arrival { is_jump: hit.related != 0, function: hit.address }
+    }
 }
 
 /// The plugin's first message at a stop.
@@ -81,7 +116,8 @@ impl Stop {
         let words = to_words(bytes);
         let (&[reason, register_bytes], rest) = words.split_first_chunk()?;
         let (hit, registers) = rest.split_first_chunk()?;
-        let reason = *[Reason::Start, Reason::Hit, Reason::EarlyHit, Reason::Return].get(reason as usize)?;
+        let reason = *[Reason::Start, Reason::Hit, Reason::EarlyHit, Reason::Return, Reason::Call]
+            .get(reason as usize)?;
         Some(Stop { reason, hit: RawHit::from_words(*hit)?, register_bytes, registers: registers.to_vec() })
     }
 }

@@ -34,10 +34,10 @@ pub trait Observer: Any + Send {
     /// Called before each instruction, unless an observer has stopped the run there.
     fn instruction(&mut self, machine: &Machine) {}
 
-    /// Called before an instruction that has a breakpoint. Any pending interrupt has been taken. Returns the address of a
-    /// further breakpoint, which lasts until any observer's interest changes.
-    fn breakpoint(&mut self, machine: &Machine) -> Option<u64> {
-        None
+    /// Called before an instruction that has a breakpoint. Any pending interrupt has been taken. Returns the addresses of
+    /// further breakpoints, which last until any observer's interest changes.
+    fn breakpoint(&mut self, machine: &Machine) -> Vec<u64> {
+        vec![]
     }
 
     /// Called after the current hart has executed `blocks`, starting at `icount`. Together the blocks cover each

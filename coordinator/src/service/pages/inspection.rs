@@ -35,6 +35,7 @@ pub struct ValuedHit {
     #[serde(flatten)]
     hit: Hit,
     values: Vec<(String, String)>,
+    details: std::collections::BTreeMap<String, String>,
     syscall: Option<String>,
     backtrace: Vec<Frame>,
     unmatched: Option<String>,
@@ -43,8 +44,9 @@ pub struct ValuedHit {
 
 impl ValuedHit {
     fn new(Match { hit, values }: Match) -> ValuedHit {
-        let HitValues { values, syscall, backtrace, unmatched, overwritten, .. } = values.unwrap_or_default();
-        ValuedHit { hit, values, syscall, backtrace, unmatched, overwritten }
+        let HitValues { values, details, syscall, backtrace, unmatched, overwritten, .. } =
+            values.unwrap_or_default();
+        ValuedHit { hit, values, details, syscall, backtrace, unmatched, overwritten }
     }
 }
 

@@ -111,7 +111,7 @@ function lastWrite(place, at, signal, goTo) {
       null,
       h("p", null, `${writer} wrote `, what, " to ", h("code", null, hit.address), hit.text && ` (${hit.text})`),
       hit.at && h("p.title", null, hit.at.function && functionName(hit.at), sourceLine(hit.at), facts(hit.at.pc)),
-      hit.values.length > 0 && valueList(hit.values),
+      hit.values.length > 0 && valueList(hit),
       h(
         "div.title",
         null,

@@ -82,7 +82,7 @@ export function searchCard(place, onLeave) {
    * @param {boolean} isOpen Whether the backtrace starts expanded.
    */
   function row(hit, showsCpu, isOpen) {
-    const { icount, cpu, at, related, syscall, text, value, kind, values, backtrace } = hit;
+    const { icount, cpu, at, related, syscall, text, value, kind, backtrace } = hit;
     function click() {
       place.select(icount, cpu);
       onLeave();
@@ -96,7 +96,7 @@ export function searchCard(place, onLeave) {
       h(
         "div",
         null,
-        valueList(values),
+        valueList(hit),
         overwrittenNote(place, hit),
         backtrace.length > 0 &&
           h("details", { open: isOpen }, h("summary", null, "Backtrace"), backtraceTable(backtrace)),

@@ -157,6 +157,38 @@ fn handlers_and_abandoned_calls_get_no_other_result() {
     }
 }
 
+/// After the jump, the caller first reaches the return address with a jump, and then calls another function from there.
+#[test]
+fn call_that_is_left_by_a_jump_has_no_result() {
+    let source = "void *target[5]; volatile int caught, turn;
+        __attribute__((noipa)) int job(int n) { if (n & 1) __builtin_longjmp(target, 1); return 100 + n; }
+        __attribute__((noipa)) int other(int n) { return 7; }
+        int (*volatile table[])(int) = { job, other };
+        __attribute__((noipa)) void ignore(int n) { if (__builtin_setjmp(target)) caught++; else job(n); turn++; }
+        __attribute__((noipa)) void pass(int index) { if (__builtin_setjmp(target)) { caught++; return; } turn += table[index](3); }
+        void run(void) { ignore(1); ignore(2); pass(0); pass(1); finish(); }";
+    for board in [BUILTIN, RISCV32, CORTEX_M, X86_64] {
+        let Some(guest) = Guest::running(board, source) else { continue };
+        let expected = [json!("<no return>"), json!(102), json!("<no return>")];
+        assert_eq!(column(&guest.hits("calls job"), "retval"), expected, "{}", board.qemu);
+    }
+}
+
+#[test]
+fn function_pointers_have_names_beside_their_addresses() {
+    let source = "int setup(void) { return 1; } __attribute__((noipa)) void *keep(int (*fn)(void), int (*none)(void)) { return fn; }
+        void run(void) { keep(setup, 0); finish(); }";
+    for board in [BUILTIN, CORTEX_M] {
+        let Some(guest) = Guest::running(board, source) else { continue };
+        let hit = &guest.hits("calls keep")[0];
+        assert_eq!(
+            (&hit["values"]["fn"], &hit["details"]),
+            (&hit["values"]["retval"], &json!({"fn": "setup"}))
+        );
+        assert!(guest.heddle("query guest calls keep").out.contains(" <setup>, none = 0x0, "));
+    }
+}
+
 #[test]
 fn floating_point_registers_are_read_on_each_architecture() {
     let [others @ .., riscv64] = WITH_FLOATS;

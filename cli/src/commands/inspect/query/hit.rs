@@ -55,6 +55,9 @@ pub(super) struct HitView<'a> {
     /// string has no quotes. Any other value is its printed text.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     values: BTreeMap<&'a str, Value>,
+    /// For the keys of `values` that have one, the function to which the value points, or the text of a Rust `&str`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    details: BTreeMap<&'a str, Value>,
     /// The frames of the stack with `--backtrace`, innermost first.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     backtrace: &'a [Frame],
@@ -152,6 +155,7 @@ pub(super) fn view<'a>(hit: &'a Hit, id: RecordingId, recording: &'a str) -> Hit
         caller: related.filter(|_| hit.kind == HitKind::Call),
         handler: related.filter(|_| hit.kind != HitKind::Call),
         values: BTreeMap::new(),
+        details: BTreeMap::new(),
         backtrace: &[],
         find_writer: None,
         next: debug_command(id, hit.icount),
@@ -166,6 +170,7 @@ impl<'a> HitView<'a> {
             kind: kind.map_or(self.kind, Value::from),
             text: values.syscall.as_deref().or(self.text),
             values: values.values.iter().map(|(name, text)| (name.as_str(), json_value(text))).collect(),
+            details: values.details.iter().map(|(name, text)| (name.as_str(), json_value(text))).collect(),
             backtrace: &values.backtrace,
             ..self
         }
@@ -192,7 +197,11 @@ fn text_with_values(hit: &Hit, values: &HitValues, is_line: bool) -> String {
         (None, Some(at)) if is_line => format!("cpu {cpu} reaches {}", place(at)),
         _ => text(hit),
     };
-    let list = Vec::from_iter(values.values.iter().map(|(name, value)| format!("{name} = {value}")));
+    let item = |(name, value): &(String, String)| match values.details.get(name) {
+        Some(detail) => format!("{name} = {value} <{detail}>"),
+        None => format!("{name} = {value}"),
+    };
+    let list = Vec::from_iter(values.values.iter().map(item));
     if list.is_empty() { event } else { format!("{event}  {}", plain(&list.join(", "))) }
 }
 

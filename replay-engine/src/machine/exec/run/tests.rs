@@ -209,9 +209,9 @@ impl Observer for Arrivals {
         }
     }
 
-    fn breakpoint(&mut self, machine: &Machine) -> Option<u64> {
+    fn breakpoint(&mut self, machine: &Machine) -> Vec<u64> {
         self.seen.push((machine.icount(), machine.hart().trace_checksum()));
-        self.addresses.get(self.seen.len() / 500).copied()
+        self.addresses.get(self.seen.len() / 500).into_iter().copied().collect()
     }
 }
 
