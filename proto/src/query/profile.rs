@@ -87,7 +87,7 @@ pub struct LineCount {
     pub first_address: u64,
 }
 
-/// The cost of all functions with one name.
+/// The cost of all functions with one name in one source file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct FunctionCost {
     /// The name.
@@ -166,12 +166,19 @@ impl Profile {
         let mut costs = vec![];
         let mut by_name = HashMap::new();
         let mut row_of = |function: &Function| {
-            *by_name.entry(function.label()).or_insert_with_key(|name: &String| {
-                let file = function.file.clone();
-                let line = function.line;
-                costs.push(FunctionCost { function: name.clone(), file, line, ..FunctionCost::default() });
-                costs.len() - 1
-            })
+            *by_name.entry((function.label(), function.file.clone())).or_insert_with_key(
+                |(name, _): &(String, _)| {
+                    let file = function.file.clone();
+                    let line = function.line;
+                    costs.push(FunctionCost {
+                        function: name.clone(),
+                        file,
+                        line,
+                        ..FunctionCost::default()
+                    });
+                    costs.len() - 1
+                },
+            )
         };
         let rows: Vec<usize> = self.functions.iter().map(&mut row_of).collect();
         let totals = self.totals();
@@ -213,8 +220,10 @@ impl Profile {
         let mut pairs: BTreeMap<String, [Counts; 2]> = BTreeMap::new();
         for (side, profile) in [baseline, self].into_iter().enumerate() {
             for cost in profile.costs() {
-                pairs.entry(cost.function).or_default()[side] =
-                    Counts { instructions: cost.instructions, calls: cost.calls };
+                // Two builds may have their sources in different directories.
+                let counts = &mut pairs.entry(cost.function).or_default()[side];
+                counts.instructions += cost.instructions;
+                counts.calls += cost.calls;
             }
         }
         let change = |(function, [old, new]): (String, [Counts; 2])| CostChange {

@@ -30,6 +30,10 @@ fn static_names_can_be_chosen_by_file() {
         assert_eq!(write["value"], value);
         assert_eq!(guest.state(&format!("--at {file}:set"))["file"], write["file"]);
     }
+    let profile = guest.heddle("profile guest -o json").expect(0).json();
+    let rows = profile["functions"].as_array().unwrap().iter().filter(|row| row["function"] == "set");
+    let files = rows.map(|row| (row["file"].as_str().unwrap().ends_with("uart.c"), number(&row["calls"])));
+    assert_eq!(std::collections::BTreeSet::from_iter(files), [(false, 1), (true, 1)].into());
     let error = guest.heddle("query guest writes i2c.c:state").expect(2).err;
     assert!(error.contains("it is in spi.c, uart.c"), "{error}");
 }
