@@ -135,7 +135,7 @@ pub struct Repeat {
     /// Stop repeating after the first failed run, and print the `heddle diff` command that looks for its cause.
     ///
     /// If fewer than two runs have passed by then, Heddle adds runs without chaos for that command, as NAME-good-1 and
-    /// NAME-good-2. It does not with --on-cluster, `--keep first-good`, or an output format for scripts.
+    /// NAME-good-2. It does not with --on-cluster or `--keep first-good`.
     #[arg(long, requires = "repeat", help_heading = REPEAT)]
     pub until_fail: bool,
     /// Maximum number of parallel runs. Defaults to the number of CPUs, or to no limit with --on-cluster.

@@ -2,8 +2,8 @@
 
 use heddle_node::delivery::change::{Action, Change};
 use heddle_node::delivery::{QUICK_TIMEOUT, leftover};
-use heddle_proto::RecordingId;
 use heddle_proto::run::{RunFailure, RunOptions, RunOutcome};
+use heddle_proto::{Manifest, RecordingId};
 use heddle_store::{StoreClient, StoreError};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,6 +24,11 @@ pub fn options_labels(options: &RunOptions) -> Option<Action> {
         options.write_to(&mut labels);
         Action::Label(labels.into_iter().map(|(key, value)| (key, Some(value))).collect())
     })
+}
+
+/// Returns whether a recording's run is known to have failed.
+pub fn has_failed(manifest: &Manifest) -> bool {
+    manifest.labels.get(RunOutcome::LABEL) == Some(&RunOutcome::Failed.to_label().1)
 }
 
 /// Returns the labels for the outcome of a run, and for the reason why a rerun cannot take it for a good run. `None`

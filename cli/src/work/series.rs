@@ -96,15 +96,22 @@ pub fn excluded_failure_rate(passes: usize) -> f64 {
     1.0 - 0.05_f64.powf(1.0 / passes as f64)
 }
 
-/// Returns the line that names the command with which to find the cause of a failed run, given the passing runs.
-pub fn find_cause(passed: &[String], failed: &str) -> String {
+/// Returns the command with which to find the cause of a failed run, given the passing runs.
+pub fn cause_command(passed: &[String], failed: &str) -> String {
     let failed = output::quoted(failed);
     match passed {
-        [a, b, ..] => {
-            format!("to find the cause: heddle diff {} {} {failed}", output::quoted(a), output::quoted(b))
-        }
-        _ => format!("to look for a race, as no two runs passed: heddle query {failed} races"),
+        [a, b, ..] => format!("heddle diff {} {} {failed}", output::quoted(a), output::quoted(b)),
+        _ => format!("heddle query {failed} races"),
     }
+}
+
+/// Returns the line that introduces the result of [`cause_command`].
+pub fn find_cause(command: &str) -> String {
+    let is_diff = command.starts_with("heddle diff");
+    format!(
+        "{}: {command}",
+        if is_diff { "to find the cause" } else { "to look for a race, as no two runs passed" }
+    )
 }
 
 /// Warns if `without_code` of the `passed` runs of a series ended without an exit code, and returns the exit code for that.

@@ -7,6 +7,7 @@ mod runs;
 
 use crate::args::{Diff, Format};
 use crate::catalog::recordings;
+use crate::catalog::run_ending::has_failed;
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, OK};
 use crate::output;
@@ -75,6 +76,11 @@ pub async fn run(cluster: &Cluster, command: Diff, format: Format) -> Result<u8>
             command.b,
             event_text(difference.b.as_ref()),
         ))?,
+    }
+    if !view.equal && has_failed(&a.manifest) != has_failed(&b.manifest) {
+        output::eprint_line(
+            "heddle: note: to find why one run failed, record a second passing run for `heddle diff GOOD GOOD BAD`",
+        );
     }
     Ok(if view.equal { OK } else { DIVERGED })
 }

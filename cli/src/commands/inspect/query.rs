@@ -101,7 +101,7 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
                 output::plain(name)
             )
         }
-        Subject::Races(_) => "no races".into(),
+        Subject::Races(_) => "no races of the kinds that one run shows; `heddle diff GOOD GOOD BAD` finds others, such as a lost wakeup".into(),
         _ => "no hits".into(),
     };
     let has_files = !symbol_files.is_empty()

@@ -3,7 +3,7 @@
 use super::set::to_policy;
 use crate::args::{PolicySettings, nonzero_seconds, nonzero_size, unambiguous_seconds};
 use crate::exit::{USAGE, coded};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use heddle_proto::policy::PolicySpec;
 use serde_norway::Value;
 use std::io::Read;
@@ -31,7 +31,24 @@ pub fn read(path: &Path) -> Result<Vec<PolicySpec>> {
 }
 
 fn parse(bytes: &[u8]) -> Result<Vec<PolicySpec>> {
-    let mut document: Value = serde_norway::from_str(&decode(bytes)?)?;
+    let text = decode(bytes)?;
+    parse_text(&text).map_err(|error| {
+        let is_odd = |line: &str| {
+            line.contains('\u{a0}')
+                || (error.is::<serde_norway::Error>() && line.trim_start_matches(' ').starts_with('\t'))
+        };
+        match text.lines().position(is_odd) {
+            Some(index) => anyhow!(
+                "{error:#}; line {} has a tab or a non-breaking space, but YAML needs plain spaces",
+                index + 1
+            ),
+            None => error,
+        }
+    })
+}
+
+fn parse_text(text: &str) -> Result<Vec<PolicySpec>> {
+    let mut document: Value = serde_norway::from_str(text)?;
     document.apply_merge()?;
     // An empty file or a bare `policies:` is not an empty list, because `--prune` would then delete every policy after
     // a failed download.
@@ -155,6 +172,8 @@ mod tests {
         for (text, expected) in [
             ("", "expected the key `policies`"),
             ("policies:", "write `policies: []` for none"),
+            ("policies:\n\t- name: a", "line 2 has a tab"),
+            ("policies:\n- name:\u{a0}a", "line 2 has a tab or a non-breaking space"),
             ("polices: []", "unknown key \"polices\""),
             ("policies: [{verify: true}]", "item 1 of `policies` has no name"),
             ("policies: [{name: a, verify: true}, {name: a, audit: 1}]", "two policies have the name"),

@@ -47,6 +47,8 @@ struct Summary {
     chaos_seed: Option<u64>,
     verifications: Vec<RunVerification>,
     seconds: f64,
+    /// The command that looks for the cause of the first failure.
+    next: Option<String>,
 }
 
 /// A failed run, as printed by `-o json`.
@@ -134,9 +136,7 @@ pub async fn run(cluster: &Cluster, mut first: LocalRun, count: u32, format: For
     if let Some(error) = error {
         return Err(error);
     }
-    let wants_comparison =
-        repeat.until_fail && series.summary.failed > 0 && matches!(format, Format::Table | Format::Wide);
-    if wants_comparison && !is_interrupted {
+    if repeat.until_fail && series.summary.failed > 0 && !is_interrupted {
         is_interrupted = series.add_good_runs(&input, &mut interrupt).await?;
     }
     let Series { mut summary, fingerprints, to_verify, without_code, .. } = series;
@@ -145,6 +145,10 @@ pub async fn run(cluster: &Cluster, mut first: LocalRun, count: u32, format: For
     if !is_interrupted {
         summary.verifications = series::verify(cluster, to_verify, format).await;
     }
+    let has_passed = |name: &&String| summary.failures.iter().all(|failure| failure.recording != **name);
+    let passed = Vec::from_iter(summary.kept.iter().filter(has_passed).cloned());
+    let bad = summary.failures.iter().find(|failure| failure.id.is_some());
+    summary.next = bad.map(|bad| series::cause_command(&passed, &bad.recording));
     print(&summary, format)?;
     let endings_code = series::check_endings((summary.runs - summary.failed) as usize, without_code as usize);
     Ok(match summary.failed {
@@ -314,16 +318,17 @@ fn print(summary: &Summary, format: Format) -> Result<()> {
                 counted(runs, "run")
             ))?;
             output::line(series::variety(*runs as usize, summary.distinct_executions, summary.chaos_seed))?;
-            match failures.iter().find(|failure| failure.id.is_some()) {
-                Some(Failure { recording: bad, .. }) => {
-                    let has_passed =
-                        |name: &&String| failures.iter().all(|failure| failure.recording != **name);
-                    let passed = Vec::from_iter(kept.iter().filter(has_passed).cloned());
-                    output::line(format!("next: heddle replay {bad} --console; kept: {}", kept.join(" ")))?;
-                    output::line(series::find_cause(&passed, bad))
-                }
-                None => Ok(()),
-            }
+            let Some((bad, next)) =
+                failures.iter().find(|failure| failure.id.is_some()).zip(summary.next.as_ref())
+            else {
+                return Ok(());
+            };
+            output::line(format!(
+                "next: heddle replay {} --console; kept: {}",
+                bad.recording,
+                kept.join(" ")
+            ))?;
+            output::line(series::find_cause(next))
         }
     }
 }

@@ -1,7 +1,9 @@
 //! Records `cpus.c` on three CPUs, and compares the answers with the guest's own counts for each CPU.
 
 use super::{AARCH64, Board, Guest, RISCV64, X86_64, functions, number, sources};
+use heddle_tests::{Child, page};
 use serde_json::{Value, json};
+use std::io::{BufRead, BufReader};
 
 /// The guest's `ROUNDS` and `UPDATES`.
 const ROUNDS: u64 = 5;
@@ -29,6 +31,7 @@ fn check(board: Board) {
     let whole = check_hits(&guest);
     let claims = guest.hits("writes owner");
     check_states(&guest, &claims);
+    check_report(&guest);
     check_races(&guest);
     check_gdb(&guest, &claims);
     check_step_into_sleep(&guest);
@@ -92,6 +95,25 @@ fn check_states(guest: &Guest, claims: &[Value]) {
     let state = guest.state(&format!("--at {} --hart 2", handler["icount"]));
     let stack = functions(&state);
     assert!(stack[0] == "on_fault" && stack.windows(2).any(|pair| pair == ["claim", "work"]), "{stack:?}");
+}
+
+/// Checks the backtrace that reports and the web UI show, which must continue through a trap of the running CPU.
+fn check_report(guest: &Guest) {
+    let handler = guest.hits("calls on_fault").into_iter().rfind(|hit| hit["cpu"] == 2).unwrap();
+    let state = guest.state(&format!("--at {}", handler["icount"]));
+    let mut ui = Child::spawn_undrained(guest.embedded.command().args(["ui", "--no-open", "--port", "0"]));
+    let mut url = String::new();
+    BufReader::new(ui.stdout()).read_line(&mut url).unwrap();
+    let path = format!(
+        "{}api/recordings/{}/source?at={}",
+        url.trim(),
+        handler["id"].as_str().unwrap(),
+        handler["icount"]
+    );
+    let (_, body) = tokio::runtime::Runtime::new().unwrap().block_on(page(&path, None));
+    let report: Value = serde_json::from_str(&body).unwrap();
+    assert_eq!(report["backtrace"], state["backtrace"]);
+    assert!(functions(&report).contains(&"claim"), "{report}");
 }
 
 fn check_races(guest: &Guest) {

@@ -222,4 +222,15 @@ fn two_commands_lead_to_a_race_between_harts() {
     );
     let cpus = column(&first, "cpu");
     assert!(cpus[0] == cpus[2] && cpus[0] != cpus[1], "{first:#}");
+
+    // With this seed, the first run fails, so Heddle has to add both passing runs.
+    let seed =
+        series.err.split("--chaos=").nth(1).unwrap().split(|c: char| !c.is_ascii_digit()).next().unwrap();
+    let line = format!(
+        "record builtin --name j --harts 2 --chaos={seed} --repeat 9 --until-fail --jobs 1 --kernel guest.elf -o json"
+    );
+    assert_eq!(guest.heddle(&line).expect(3).json()["next"], "heddle diff j-good-1 j-good-2 j-1");
+    let has_note = |line| guest.heddle(line).err.contains("must be the last");
+    assert_eq!(["diff j-good-1 j-good-2 j-1", "diff j-1 j-good-1 j-good-2"].map(has_note), [false, true]);
+    assert!(guest.heddle("diff j-good-1 j-1").expect(3).err.contains("a second passing run"));
 }

@@ -2,6 +2,7 @@
 
 use crate::args::{Diff, Format};
 use crate::catalog::recordings;
+use crate::catalog::run_ending::has_failed;
 use crate::cluster::Cluster;
 use crate::commands::inspect::query::races::{self, RaceView};
 use crate::exit::{DIVERGED, INCOMPATIBLE, OK, exit_code};
@@ -97,6 +98,10 @@ pub async fn run(cluster: &Cluster, names: [&str; 3], command: &Diff, format: Fo
         print_interleavings(&unique, &plain(names[2]), id)?;
         print(&diff, &plain(names[2]), &source, next.as_deref())?;
     }
+    let [a_failed, b_failed, bad_failed] = [0, 1, 2].map(|index| has_failed(&opened[index].manifest));
+    if !bad_failed && (a_failed || b_failed || (diff.equal && unique.is_empty())) {
+        output::eprint_line("heddle: note: the run that failed must be the last of the three");
+    }
     Ok(if diff.equal { OK } else { DIVERGED })
 }
 
@@ -190,7 +195,6 @@ fn print(diff: &RunDiff, bad: &str, source: &Source, next: Option<&str>) -> Resu
     }
     if diff.equal {
         output::line(format!("no console line or function distinguishes {bad} from the good runs"))?;
-        output::eprint_line("heddle: note: the run that failed must be the last of the three");
     }
     let [a, b] = diff.instructions.good.map(grouped);
     output::line(format!("instructions: {a} and {b}; {bad}: {}", grouped(diff.instructions.bad)))
