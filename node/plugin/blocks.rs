@@ -51,6 +51,7 @@ struct ClockReading {
 struct Waiting {
     cursor: Cursor,
     lists_call: bool,
+    arrival: Arrival,
 }
 
 pub struct Blocks {
@@ -60,6 +61,8 @@ pub struct Blocks {
     /// The log offset at the last call of `synchronize`, or `None` if the next block needs such a call in any case.
     log_offset: Option<u64>,
     cursor: Cursor,
+    /// The way in which the running CPU has reached the first instruction of its turn.
+    turn_arrival: Arrival,
     /// The address in the symbol table at which the running CPU's turn has started, or 0 if that is unknown.
     turn_start: u64,
     qemu: Qemu,
@@ -100,7 +103,11 @@ pub struct Blocks {
 impl Waiting {
     /// Returns the position of a CPU that has not run yet.
     fn new(cpu: u8, job: &Job, span: &SpanFacts) -> Waiting {
-        Waiting { cursor: Cursor::new(cpu.into(), span.from == 0), lists_call: job.goal == Goal::Handlers }
+        Waiting {
+            cursor: Cursor::new(cpu.into(), span.from == 0),
+            lists_call: job.goal == Goal::Handlers,
+            arrival: Arrival::UNKNOWN,
+        }
     }
 }
 
@@ -112,14 +119,17 @@ impl Blocks {
         let mut tree = CallTree::new(job.window, job.follows_tasks());
         let earlier = tree.take_over(&job.handover).into_iter();
         let mut waiting =
-            BTreeMap::from_iter(earlier.map(|(cpu, cursor)| (cpu, Waiting { cursor, lists_call: false })));
-        let Waiting { cursor, lists_call } =
+            BTreeMap::from_iter(earlier.map(|(cpu, cursor)| {
+                (cpu, Waiting { cursor, lists_call: false, arrival: Arrival::UNKNOWN })
+            }));
+        let Waiting { cursor, lists_call, arrival } =
             waiting.remove(&span.first_cpu).unwrap_or_else(|| Waiting::new(span.first_cpu, &job, &span));
         Blocks {
             current: Segment::empty(job.handover.pc),
             icount: span.from,
             log_offset: None,
             cursor,
+            turn_arrival: arrival,
             turn_start: job.handover.pc.wrapping_add(job.handover.pc_shift),
             qemu,
             tree,
@@ -223,8 +233,9 @@ impl Blocks {
         let Some(internals) = self.qemu.internals() else { return };
         self.leave_at(internals.paused_icount(), pc, self.traps_of_turn());
         let (shift, function) = self.locate_next(pc);
+        let arrival = self.arrival(pc, function);
         self.arrive(pc, shift, function);
-        self.waiting.insert(running(), Waiting { cursor: self.cursor, lists_call: self.lists_call });
+        self.waiting.insert(running(), Waiting { cursor: self.cursor, lists_call: self.lists_call, arrival });
         self.switches += 1;
     }
 
@@ -234,6 +245,7 @@ impl Blocks {
         let resumed = self.waiting.remove(&cpu).unwrap_or_else(|| Waiting::new(cpu, &self.job, &self.span));
         self.cursor = resumed.cursor;
         self.lists_call = resumed.lists_call;
+        self.turn_arrival = resumed.arrival;
         self.current = self.starts.entry(pc).or_insert_with(|| Segment::empty(pc));
         self.races.iter_mut().for_each(|races| races.run_on(cpu, self.icount));
         let (shift, function) = self.locate_next(pc);
@@ -284,11 +296,8 @@ impl Blocks {
             self.leave(next.pc.get());
         }
         PROBE.with(|probe| {
-            // The cursor follows the blocks only in a search for calls. A CPU starts its turn with an empty segment.
-            let is_known = || matches!(self.job.goal, Goal::Calls(_)) && !current.sizes.is_empty();
-            let arrival = || if is_known() { Arrival::of(&self.cursor) } else { Arrival::UNKNOWN };
-            probe.arrive(next.pc.get(), next.is_inner.get(), arrival);
-            if self.cursor.exit == Exit::Call && is_known() {
+            probe.arrive(next.pc.get(), next.is_inner.get(), || self.arrival(next.pc.get(), next.function));
+            if self.cursor.exit == Exit::Call && matches!(self.job.goal, Goal::Calls(_)) {
                 probe.call(current.end.get());
             }
         });
@@ -305,6 +314,19 @@ impl Blocks {
             self.log_offset = None;
         }
         self.current = next;
+    }
+
+    /// Describes how the CPU has got from the current segment to `pc`. A turn starts with an empty segment.
+    fn arrival(&self, pc: u64, function: u64) -> Arrival {
+        if self.current.sizes.is_empty() {
+            return self.turn_arrival;
+        }
+        Arrival::of(
+            &self.cursor,
+            function,
+            self.current.branches_to(pc, self.qemu.instruction_set),
+            &self.job.goal,
+        )
     }
 
     #[inline(never)]

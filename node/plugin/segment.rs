@@ -109,14 +109,18 @@ impl Segment {
         }
     }
 
+    /// Returns whether the last instruction is a direct jump, branch or call to `pc`. The segment must not be empty.
+    pub fn branches_to(&self, pc: u64, set: InstructionSet) -> bool {
+        set.may_jump_by(&self.last, pc.wrapping_sub(self.address_after(self.sizes.len() - 1)) as i64)
+    }
+
     /// Returns the [addresses](heddle_observe::entries::Resumption) at which the guest may continue if a trap follows the
     /// first `count` instructions. Returns `None` for an empty segment.
     pub fn resumption(&self, count: usize, is_exception: bool, set: InstructionSet) -> Option<[u64; 2]> {
         let last = self.sizes.len().checked_sub(1)?;
         let start = self.function.wrapping_sub(self.shift());
         let target = self.target.get();
-        let leads_to =
-            |pc: u64| set.may_jump_by(&self.last, pc.wrapping_sub(self.address_after(last)) as i64);
+        let leads_to = |pc: u64| self.branches_to(pc, set);
         let first = match count > last {
             false => self.address_after(count),
             // QEMU counts some instructions that fault, such as the first one that uses the FPU.

@@ -51,6 +51,12 @@ export const valueList = ({ values, details }) =>
     "div.values",
     null,
     values.map(([name, value]) =>
-      h("code", null, h("span.muted", null, `${name} = `), value, Object.hasOwn(details, name) && ` <${details[name]}>`),
+      h(
+        "code",
+        null,
+        h("span.muted", null, `${name} = `),
+        value,
+        Object.hasOwn(details, name) && ` <${details[name]}>`,
+      ),
     ),
   );

@@ -19,7 +19,7 @@ use heddle_observe::hits::{Kind, RawHit, Window, overlap};
 use heddle_observe::probe_messages::Arrival;
 use heddle_proto::query::values::HitValues;
 use heddle_symbols::{
-    Architecture, Expression, Guest, Load, Missing, NoGuest, Process, Register, ReturnPoint, Symbols,
+    Architecture, Expression, Guest, Load, Missing, NoGuest, Process, Register, ReturnPoint, Symbol, Symbols,
 };
 use plan::{Plan, Site};
 use std::collections::{BTreeMap, BTreeSet};
@@ -211,7 +211,7 @@ impl Probe {
             sp: guest.register(architecture, Register::Dwarf(architecture.stack_pointer()))?,
         };
         let address_space = self.open.contains_key(&point).then(|| AddressSpace::of(guest, architecture))?;
-        let has_returned = self.is_return(pc, arrival, architecture, guest);
+        let has_returned = self.is_return(arrival);
         for call in self.take_open(point, address_space) {
             match call.capture.address_space.root == address_space.root || pc >> 63 == 0 {
                 _ if !has_returned => self.close(call, Err(Missing::NoReturn)),
@@ -271,28 +271,14 @@ impl Probe {
     }
 
     /// Returns whether the CPU has reached a return address by returning. After an exception or a `longjmp`, the caller
-    /// may jump there. A jump that returns has the address in a register. It is not the link register, where the
-    /// address may be left over from the call.
-    fn is_return(
-        &self,
-        pc: u64,
-        arrival: Arrival,
-        architecture: Architecture,
-        guest: &mut dyn Guest,
-    ) -> bool {
-        let is_unwinder = self.symbols().function_at(arrival.function).is_some_and(|function| {
+    /// may jump there, or the unwinder may resume there.
+    fn is_return(&self, arrival: Arrival) -> bool {
+        let is_unwinder = |function: &Symbol| {
             ["_Unwind_RaiseException", "_Unwind_Resume"]
                 .iter()
                 .any(|name| function.raw_name.starts_with(name))
-        });
-        let holds_pc = |number| {
-            guest.register(architecture, Register::Dwarf(number)).is_some_and(|value| value | 1 == pc | 1)
         };
-        !is_unwinder
-            && (!arrival.is_jump
-                || (0..architecture.general_registers())
-                    .filter(|number| *number != architecture.link_register())
-                    .any(holds_pc))
+        !arrival.is_jump && !self.symbols().function_at(arrival.function).is_some_and(is_unwinder)
     }
 
     /// Removes the calls that return at `point`. Processes can have their stacks at the same address.

@@ -7,7 +7,7 @@ use heddle_observe::code_pages::PAGE;
 use heddle_observe::counts::{Executed, SpanCounts};
 use heddle_observe::cursor::Cursor;
 use heddle_observe::hits::{Kind, RawHit};
-use heddle_observe::instructions::Exit;
+use heddle_observe::instructions::{Exit, InstructionSet};
 use heddle_observe::job::{FunctionAt, Goal, Job, NO_FUNCTION};
 use heddle_observe::probe_messages::Arrival;
 use heddle_observe::summary::CallList;
@@ -118,6 +118,23 @@ impl Profiler {
         let call = (!cursor.continues_in(function)).then(|| self.enter(machine, &mut cursor, function, call));
         self.harts[number].0 = cursor;
         self.hits.push(machine, call??)
+    }
+
+    /// Describes how the running hart has reached its next instruction.
+    fn arrival(&mut self, machine: &Machine) -> Arrival {
+        let (number, pc) = (machine.current_hart(), machine.hart().pc);
+        let (cursor, end) = self.harts[number];
+        // A hart has no last block at the start of a span.
+        if end == 0 || cursor.exit != Exit::Jump {
+            return Arrival { function: cursor.function, ..Arrival::UNKNOWN };
+        }
+        let branches = |length: usize| {
+            let (start, bytes) = (end.wrapping_sub(length as u64), &mut [0; 4][..length]);
+            machine.peek(start, bytes) == length
+                && InstructionSet::Riscv64.may_jump_by(bytes, pc.wrapping_sub(start) as i64)
+        };
+        let code = pc.wrapping_add(self.shifts.get(&self.job.programs, machine, number, pc));
+        Arrival::of(&cursor, self.job.function_at(code).function, branches(2) || branches(4), &self.job.goal)
     }
 
     /// Like [`Profiler::enter_next`] for the running hart. A call enters a program only once Linux has mapped its page.
@@ -272,9 +289,8 @@ impl Observer for Profiler {
     }
 
     fn breakpoint(&mut self, machine: &Machine) -> Vec<u64> {
-        let (cursor, end) = &self.harts[machine.current_hart()];
-        // A hart has no last block at the start of a span.
-        self.hits.arrive(machine, if *end == 0 { Arrival::UNKNOWN } else { Arrival::of(cursor) });
+        let arrival = self.arrival(machine);
+        self.hits.arrive(machine, arrival);
         self.enter_mapped(machine).map(around).unwrap_or_default()
     }
 

@@ -7,7 +7,7 @@ use crate::call_tree::Switch;
 use crate::cursor::Cursor;
 use crate::hits::RawHit;
 use crate::instructions::Exit;
-use crate::job::NO_FUNCTION;
+use crate::job::{Goal, NO_FUNCTION};
 use crate::words::{to_bytes, to_words};
 use alloc::vec::Vec;
 
@@ -37,7 +37,7 @@ pub enum Reason {
 /// The way in which a CPU has reached a return address.
 #[derive(Clone, Copy, Debug)]
 pub struct Arrival {
-    /// Whether the last instruction was a plain jump.
+    /// Whether the last instruction was certainly not a return. Not every return is recognized as one.
     pub is_jump: bool,
     /// The function of that instruction, or [`NO_FUNCTION`].
     pub function: u64,
@@ -47,9 +47,17 @@ impl Arrival {
     /// The arrival from code that was not observed.
     pub const UNKNOWN: Arrival = Arrival { is_jump: false, function: NO_FUNCTION };
 
-    /// Describes the arrival of a cursor that has left a block, and has not entered the next one.
-    pub fn of(cursor: &Cursor) -> Arrival {
-        Arrival { is_jump: cursor.exit == Exit::Jump, function: cursor.function }
+    /// Describes the arrival in `function` of a cursor that has left a block, and has not entered the next one.
+    /// `is_direct` is set if that block ends with a direct branch to the return address.
+    pub fn of(cursor: &Cursor, function: u64, is_direct: bool, goal: &Goal) -> Arrival {
+        // Only a search for calls moves the cursor.
+        let Goal::Calls(callees) = goal else { return Arrival::UNKNOWN };
+        let stays_in_caller =
+            cursor.function == function && function != NO_FUNCTION && !callees.contains(&function);
+        Arrival {
+            is_jump: cursor.exit == Exit::Jump && (is_direct || stays_in_caller),
+            function: cursor.function,
+        }
     }
 
     /// Stores the arrival in the hit of a [`Reason::Return`].

@@ -21,11 +21,6 @@ impl Architecture {
         self.special_registers()[0] as u16
     }
 
-    /// Returns the DWARF number of the return address. On x86, that is not a general register.
-    pub fn link_register(self) -> u16 {
-        self.special_registers()[2] as u16
-    }
-
     /// Returns the number of general registers, whose DWARF numbers start at 0. The program counter is not among them.
     pub fn general_registers(self) -> u16 {
         match self {

@@ -175,6 +175,15 @@ fn call_that_is_left_by_a_jump_has_no_result() {
 }
 
 #[test]
+fn unrecognized_return_instruction_has_a_result() {
+    let source = r#"int seven(void); __attribute__((noipa)) int ask(void) { return seven() + 1; }
+        __asm__(".thumb_func; seven: movs r0, #7; mov r2, lr; bx r2");
+        void run(void) { ask(); finish(); }"#;
+    let Some(guest) = Guest::running(CORTEX_M, source) else { return };
+    assert_eq!(column(&guest.hits("calls seven --print (int)retval"), "(int)retval"), [7]);
+}
+
+#[test]
 fn function_pointers_have_names_beside_their_addresses() {
     let source = "int setup(void) { return 1; } __attribute__((noipa)) void *keep(int (*fn)(void), int (*none)(void)) { return fn; }
         void run(void) { keep(setup, 0); finish(); }";
