@@ -247,6 +247,15 @@ impl GuestSymbols {
                 "using the copy of {name} at {:#x}; its program also runs at another address, with the copy {:#x}:{}",
                 first.address, second.address, second.bytes
             )),
+            // Reading the types of a kernel would take long.
+            [only]
+                if only.address >> 63 == 0
+                    && Globals::new(&self.table, Architecture::X86_64).is_reference(only) =>
+            {
+                Some(format!(
+                    "{name} is a reference, so this is its hidden pointer; --print '&{name}' finds its target"
+                ))
+            }
             [only] if only.kind == SymbolKind::PerCpu => Some(format!(
                 "{name} is a per-CPU variable; using the copy at {:#x}, which exists after setup_per_cpu_areas",
                 only.address

@@ -239,6 +239,6 @@ impl Btf {
             ty: self.convert(ty, 0, budget),
         };
         let fields = record.extra.as_chunks().0.iter().map(field).collect();
-        Some(Layout { bytes: record.size_or_type.into(), fields, is_aligned: false })
+        Some(Layout { bytes: record.size_or_type.into(), fields, hiding: vec![], is_aligned: false })
     }
 }

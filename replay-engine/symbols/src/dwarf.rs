@@ -1,5 +1,6 @@
 //! Navigates the entries of a file's DWARF, and finds them by address. An invalid entry counts as absent.
 
+pub(crate) mod enclosing;
 pub(crate) mod functions;
 pub(crate) mod lines;
 pub(crate) mod locations;
@@ -89,7 +90,8 @@ impl DebugInfo {
         Some(Entry { info: self.clone(), raw: unit.entry(unit.header.root_offset()).ok()?, unit })
     }
 
-    fn index(self: &Arc<Self>) -> &Index {
+    /// Returns the index of all units.
+    pub fn index(self: &Arc<Self>) -> &Index {
         self.index.get_or_init(|| Index::new(self.roots()))
     }
 

@@ -59,9 +59,10 @@ pub(crate) enum Operator {
         offset_bits: u64,
         bits: Option<u64>,
     },
-    /// An element of an array, which need not be in memory. A third operand is the number of elements.
+    /// An element of an array, which need not be in memory, or of a slice. An index must be below any `count`.
     Element {
         bytes: u64,
+        count: Option<u64>,
     },
     Convert,
     /// The `!` of Rust, which inverts the bits of an integer.
@@ -186,6 +187,18 @@ impl Expression {
         self.evaluate(guest)?.float(&self.ty, guest)
     }
 
+    /// Returns the start of an array, or the start and the length of a slice.
+    fn elements(&self, guest: &mut dyn Guest) -> Result<(Value, Option<u64>), Missing> {
+        let value = self.evaluate(guest)?;
+        if !self.ty.is_slice() {
+            return Ok((value, None));
+        }
+        let fields = self.ty.fields();
+        let mut read =
+            |index: usize| value.skip(fields[index].offset_bits / 8).integer(&fields[index].ty, guest);
+        Ok((Value::Memory(read(0)? as u64), Some(read(1)? as u64)))
+    }
+
     fn evaluate(&self, guest: &mut dyn Guest) -> Result<Value, Missing> {
         let left = || &self.operands[0];
         let right = || &self.operands[1];
@@ -202,14 +215,13 @@ impl Expression {
             Operator::Field { offset_bits, bits } => {
                 left().evaluate(guest)?.field(offset_bits, bits, &self.ty, guest)?
             }
-            Operator::Element { bytes } => {
+            Operator::Element { bytes, count } => {
+                let (first, length) = left().elements(guest)?;
                 let index = right().integer(guest)?;
-                if let Some(count) = self.operands.get(2)
-                    && !(0..count.integer(guest)?).contains(&index)
-                {
+                if length.or(count).is_some_and(|count| !(0..count.into()).contains(&index)) {
                     return Err(Missing::Undefined);
                 }
-                left().evaluate(guest)?.skip(bytes.wrapping_mul(index as u64))
+                first.skip(bytes.wrapping_mul(index as u64))
             }
             Operator::Complement => Value::of_integer(!left().integer(guest)?),
             Operator::Convert => match (&left().ty, &self.ty) {
@@ -220,7 +232,9 @@ impl Expression {
             },
             Operator::Text { is_terminated } => {
                 let length = right().integer(guest)?.max(0) as u64;
-                Value::of_bytes(&left().evaluate(guest)?.string(length, is_terminated, guest)?)
+                let (start, limit) = left().elements(guest)?;
+                let length = length.min(limit.unwrap_or(u64::MAX));
+                Value::of_bytes(&start.string(length, is_terminated, guest)?)
             }
             Operator::Contains => {
                 let text = left().evaluate(guest)?.into_text();

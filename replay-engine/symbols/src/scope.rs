@@ -6,6 +6,7 @@
 mod globals;
 mod linux;
 mod tasks;
+mod unit;
 
 pub use globals::Globals;
 pub use linux::Syscall;
@@ -15,14 +16,12 @@ use crate::convention::{Assignment, Convention, ResultLocation};
 use crate::dwarf::Entry;
 use crate::dwarf::lines::own_blocks;
 use crate::dwarf::locations::CodePoint;
-use crate::dwarf::names::{Fit, Index};
-use crate::elf_file::ElfFile;
 use crate::expression::parse::{Names, parse};
 use crate::expression::{Expression, ExpressionError, Operator, invalid};
 use crate::types::{Namespace, Signature, Style, Type};
 use crate::value::{Location, Missing, Value, fixed};
-use std::cell::OnceCell;
 use std::sync::Arc;
+use unit::Unit;
 
 /// The number of words that `arg0` and its successors can name without a signature.
 const RAW_ARGUMENTS: usize = 12;
@@ -49,16 +48,6 @@ struct Call {
     result: Option<Expression>,
     raw_arguments: Vec<Expression>,
     raw_result: Expression,
-}
-
-/// The compilation unit of an instruction.
-struct Unit<'a> {
-    file: &'a ElfFile,
-    root: Entry,
-    index: OnceCell<Index>,
-    point: CodePoint,
-    /// The function whose names are visible, and its blocks around the instruction.
-    blocks: Vec<Entry>,
 }
 
 impl<'a> Scope<'a> {
@@ -165,7 +154,10 @@ impl<'a> Scope<'a> {
         scope.convention = file.convention.unwrap_or(scope.convention);
         let Some(root) = file.unit_at(address) else { return scope };
         scope.convention.is_c = root.is_c();
-        let blocks = root.blocks_at(address);
+        let mut blocks = root.blocks_at(address);
+        if blocks.is_empty() {
+            blocks = root.nested_blocks_at(address);
+        }
         let frame = file.unwind_row(address).and_then(|row| match row.cfa() {
             gimli::CfaRule::RegisterAndOffset { register, offset } => Some((register.0, *offset)),
             gimli::CfaRule::Expression(_) => None,
@@ -179,7 +171,7 @@ impl<'a> Scope<'a> {
             frame,
             is_entry: symbol.is_some_and(|symbol| symbol.address == pc && !symbol.raw_name.contains(".cold")),
         };
-        Scope { unit: Some(Unit { file, root, index: OnceCell::new(), point, blocks }), ..scope }
+        Scope { unit: Some(Unit::new(file, root, point, blocks)), ..scope }
     }
 
     fn word(&self) -> u64 {
@@ -259,13 +251,22 @@ impl<'a> Scope<'a> {
                         "{name} has no value yet when the function starts; use `line FILE:LINE`"
                     ));
                 }
-                return Ok(Expression::variable(variable.value_type(), variable.location(&unit.point)));
+                return Ok(unit.variable(&variable));
             }
-            if let Some(value) = self.scoped(unit, name)? {
+            if let Some(value) = unit.visible(name, self.globals)? {
                 return Ok(value);
             }
-        } else if let Some(name) = name.strip_prefix("::") {
-            return self.globals.value(name);
+            if !self.convention.is_c && !name.contains(':') {
+                let value = unit.similar(name)?.map_or_else(|| self.globals.value(name), Ok)?;
+                self.globals.note_guess(name, &value);
+                return Ok(value);
+            }
+            if let Some(value) = unit.similar(name)? {
+                return Ok(value);
+            }
+        }
+        if let Some(value) = name.strip_prefix("::").and_then(|name| self.globals.shared_variable(name)) {
+            return value;
         }
         if self.is_syscall && self.globals.is_syscall_parameter(name) {
             return Err(ExpressionError::OtherArgument);
@@ -276,33 +277,11 @@ impl<'a> Scope<'a> {
         self.globals.value(name)
     }
 
-    /// Looks up a name in the blocks, classes and namespaces around the instruction, and then in the rest of its unit.
-    fn scoped(&self, unit: &Unit, name: &str) -> Result<Option<Expression>> {
-        if let Some(local) = unit.blocks.iter().rev().find_map(|block| block.local_enumeration(name)) {
-            return Ok(globals::enumerator(local.to_type(), name));
-        }
-        let visible = unit
-            .blocks
-            .first()
-            .filter(|_| !self.convention.is_c)
-            .map(|function| function.visible_prefixes(unit.index()));
-        let (prefixes, name) = match (visible, name.strip_prefix("::"), name.strip_prefix("crate::")) {
-            (_, Some(name), _) => (vec![String::new()], name),
-            (Some(visible), _, Some(name)) => {
-                (Vec::from_iter(visible[0].split_inclusive("::").take(1).map(String::from)), name)
-            }
-            (visible, ..) => (visible.unwrap_or_default(), name),
-        };
-        for qualified in prefixes.iter().map(|prefix| format!("{prefix}{name}")) {
-            if let Some(value) = unit.value(&qualified, Fit::Whole)? {
-                return Ok(Some(value));
-            }
-            if let Some(raw_name) = self.globals.raw_name(&qualified) {
-                return self.globals.value(&raw_name).map(Some);
-            }
-        }
-        // Rust may have imported the name from a module in another unit.
-        if unit.root.is_rust() { Ok(None) } else { unit.value(name, Fit::End) }
+    /// Looks up a member of the object whose method or lambda runs. Clang's `this` in a lambda is the closure.
+    fn member(&self, name: &str) -> Option<Expression> {
+        let (_, this) = self.locals.iter().rfind(|(local, _)| local == "this" && !self.convention.is_c)?;
+        let field = |object: &Expression, name| object.clone().field(name, self.word()).ok();
+        field(this, name).or_else(|| field(&field(this, "this")?, name))
     }
 }
 
@@ -335,12 +314,11 @@ impl Names for Scope<'_> {
     }
 
     fn value(&self, name: &str) -> Result {
-        if let Some((_, value)) = self.locals.iter().rfind(|(local, _)| local == name) {
-            return Ok(value.clone());
-        }
-        let object = self.locals.first().filter(|(first, _)| first == "this" && !self.convention.is_c);
-        if let Some(member) = object.and_then(|(_, this)| this.clone().field(name, self.word()).ok()) {
-            return Ok(member);
+        let local = self.locals.iter().rfind(|(local, _)| local == name).map(|(_, value)| value.clone());
+        let found =
+            if name == "this" { self.member(name).or(local) } else { local.or_else(|| self.member(name)) };
+        if let Some(value) = found {
+            return Ok(value);
         }
         if let Some(built_in) = self.built_in(name) {
             // Firmware may well have its own `current` or `task`.
@@ -364,32 +342,19 @@ impl Names for Scope<'_> {
     }
 
     fn is_rust(&self, name: &str) -> bool {
-        self.unit.as_ref().map_or_else(|| self.globals.is_rust(name), |unit| unit.root.is_rust())
+        let is_anywhere = self.call.is_none() && !self.is_syscall;
+        self.unit.as_ref().map_or_else(
+            || is_anywhere && !name.is_empty() && self.globals.is_rust(name),
+            |unit| unit.root.is_rust(),
+        )
+    }
+
+    fn is_c(&self) -> bool {
+        self.convention.is_c
     }
 
     fn find_type(&self, namespace: Namespace, name: &str) -> Option<Type> {
-        let own = self.unit.as_ref().and_then(|unit| unit.find(namespace, name, Fit::End).ok()?);
-        own.map(|entry| entry.to_type()).or_else(|| self.globals.find_type(namespace, name))
-    }
-}
-
-impl Unit<'_> {
-    fn index(&self) -> &Index {
-        self.index.get_or_init(|| Index::new([self.root.clone()].into_iter()))
-    }
-
-    fn find(&self, namespace: Namespace, name: &str, fit: Fit) -> Result<Option<Entry>> {
-        self.index()
-            .find(&self.file.entries, namespace, name, fit)
-            .map_err(|error| globals::ambiguous(name, error))
-    }
-
-    /// Looks up a variable or an enumerator.
-    fn value(&self, name: &str, fit: Fit) -> Result<Option<Expression>> {
-        if let Some(variable) = self.find(Namespace::Variable, name, fit)? {
-            return Ok(Some(Expression::variable(variable.value_type(), variable.location(&self.point))));
-        }
-        let enumeration = self.find(Namespace::Enumerator, name, fit)?;
-        Ok(enumeration.and_then(|entry| globals::enumerator(entry.to_type(), name)))
+        let own = self.unit.as_ref().and_then(|unit| unit.find_type(namespace, name));
+        own.or_else(|| self.globals.find_type(namespace, name))
     }
 }

@@ -61,7 +61,9 @@ impl Symbol {
         let is_match = |name: &str| {
             name.strip_suffix(wanted).is_some_and(|rest| rest.is_empty() || rest.ends_with("::"))
         };
-        is_match(&name) || is_match(plain.split('.').next().unwrap_or_default())
+        is_match(&name)
+            || (plain.ends_with("operator") && is_match(&format!("{plain}()")))
+            || is_match(plain.split('.').next().unwrap_or_default())
     }
 }
 
@@ -152,6 +154,7 @@ mod tests {
             ("_Z3maxIiET_S0_S0_", "max", true),
             ("_ZThn8_N3net6Socket4sendEv", "Socket::send", false),
             ("_ZThn8_N3net6Socket4sendEv", "non-virtual thunk to net::Socket::send()", true),
+            ("_ZN2FnclEi", "Fn::operator()", true),
             ("_ZTV6Socket", "Socket", false),
             ("parse.constprop.0", "parse", true),
             ("parse.cold", "parse", false),

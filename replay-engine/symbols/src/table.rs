@@ -233,14 +233,19 @@ impl Symbols {
         Err(LookupError::Ambiguous(name.into(), listed.join(", ")))
     }
 
-    /// Returns the variables with this qualified name, in which an anonymous namespace has no part.
-    pub(crate) fn variables_called(&self, name: &str) -> impl Iterator<Item = &Symbol> {
+    /// Returns the variable with this qualified name that all units can see.
+    pub(crate) fn shared_variable(&self, name: &str) -> Option<&Symbol> {
         let last = name.rsplit("::").next().unwrap_or(name);
-        let similar = self
+        // C++ marks a static variable with an `L`.
+        let mark = format!("L{}{last}", last.len());
+        let is_static = |symbol: &Symbol| {
+            symbol.raw_name.contains(&mark) || (symbol.file.is_some() && *symbol.raw_name == *name)
+        };
+        let mut similar = self
             .all
             .iter()
-            .filter(move |symbol| symbol.kind == SymbolKind::Variable && symbol.raw_name.contains(last));
-        similar.filter(move |symbol| symbol.name().replace("(anonymous namespace)::", "") == name)
+            .filter(|symbol| symbol.kind == SymbolKind::Variable && symbol.raw_name.contains(last));
+        similar.find(|symbol| !is_static(symbol) && symbol.name() == name)
     }
 
     /// Returns the symbols with this name or, if there are none, with a longer form of it. The result is not empty.
@@ -284,6 +289,8 @@ impl Symbols {
         let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
         let identifier =
             name.split('(').next().and_then(|path| path.rsplit(is_separator).next()).unwrap_or(name);
+        // An operator is mangled as a code.
+        let identifier = if identifier == "operator" { "" } else { identifier };
         let similar =
             || self.all.iter().filter(|symbol| is_wanted(symbol) && symbol.raw_name.contains(identifier));
         let mut found: Vec<&Symbol> = similar().filter(|symbol| &*symbol.raw_name == name).collect();

@@ -70,6 +70,8 @@ pub(crate) struct Struct {
 pub(crate) struct Layout {
     pub bytes: u64,
     pub fields: Vec<Field>,
+    /// The names of a class that are not fields, but hide those of its bases: static members, and those from `using`.
+    pub hiding: Vec<String>,
     /// Whether the source gives the structure an alignment.
     pub is_aligned: bool,
 }
@@ -159,6 +161,17 @@ impl Type {
     /// fields come first.
     pub fn fields(&self) -> Vec<Field> {
         self.parts().into_iter().filter(|field| !field.name.is_empty()).collect()
+    }
+
+    /// Returns whether a name in a class means something else than a field.
+    pub fn hides(&self, name: &str) -> bool {
+        let meaning = |part: Field| {
+            let Type::Struct(structure) = part.ty else { return None };
+            let layout = part.name.is_empty().then(|| structure.layout.as_ref())??;
+            let is_hidden = layout.hiding.iter().any(|other| other == name);
+            (is_hidden || layout.fields.iter().any(|field| field.name == name)).then_some(is_hidden)
+        };
+        self.parts().into_iter().find_map(meaning).unwrap_or(false)
     }
 
     /// Like [`Type::fields`], but also returns the structure itself, its anonymous members and its base classes.

@@ -3,10 +3,11 @@
 extern "C" void on_tick(void) {}
 extern "C" void on_fault(void) {}
 
-int count = 1, level = 2, LIMIT = 3, SIZE = 4;
+int own = 0, count = 1, level = 2, LIMIT = 3, SIZE = 4;
 long long results[64];
 enum class Light : unsigned char { Idle = 7, Busy = 200 };
-enum Colour { Red = 5, Green };
+enum Colour { Red = 5, Green } colour = Red;
+int &alias = count;
 
 namespace other {
 int count = 10, level = 20, only_here = 30;
@@ -39,9 +40,21 @@ struct Socket : Base, Second {
 };
 int Socket::sockets = 70;
 
+template <class T, int SIZE> struct Holder : virtual Base {
+    static inline int later = 43;
+    __attribute__((noipa)) int limit() { return LIMIT + later; }
+};
+
+int imported() {
+    using other::level;
+    return level; // @imported
+}
+
 __attribute__((noipa)) void Socket::check(const int &n, Point &point, int *&cursor, const Vector &vector, Light &&moved,
                                           Second *second) {
     enum { SIZE = 80 };
+    [](int level) { return count + level; }(90);
+    Holder<other::Light, 17>().limit();
     long long *next = results;
     EXPRESSIONS
     __asm__ volatile("nop" : : "r"(this), "r"(&n), "r"(&point), "r"(&cursor), "r"(&moved), "r"(&hidden) : "memory"); // @stored

@@ -126,6 +126,7 @@ impl Plan {
         if request.print.is_none() {
             drafts.iter_mut().for_each(|draft| draft.site.values = draft.scope.default_values());
         }
+        notes.extend(globals.notes());
         let variable = match goal {
             Goal::Accesses(filter) if is_variable => Some((filter.address, filter.bytes)),
             _ => None,

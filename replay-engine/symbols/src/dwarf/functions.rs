@@ -30,6 +30,20 @@ impl Entry {
         vec![]
     }
 
+    /// Like [`Entry::blocks_at`], for a function that is described inside another one, as GCC's lambdas are.
+    pub fn nested_blocks_at(&self, address: u64) -> Vec<Entry> {
+        let is_outer = |child: &Entry| {
+            child.is_class()
+                || child.is_block()
+                || matches!(child.tag(), gimli::DW_TAG_subprogram | gimli::DW_TAG_namespace)
+        };
+        let search = |child: Entry| match child.tag() == gimli::DW_TAG_subprogram && child.contains(address) {
+            true => [vec![child.clone()], child.blocks_at(address)].concat(),
+            false => child.nested_blocks_at(address),
+        };
+        self.children().filter(is_outer).map(search).find(|blocks| !blocks.is_empty()).unwrap_or_default()
+    }
+
     /// Returns this unit, or a better one for `address`. A unit that the linker has discarded seems to start at 0, where it
     /// overlaps the code of many microcontrollers.
     pub fn or_live_unit(self, address: u64) -> Entry {

@@ -1,15 +1,14 @@
 //! Finds definitions by their names, which C++ and Rust qualify with namespaces and classes.
 
 use super::{DebugInfo, Entry, ORIGINS_MAX};
-use crate::types::{DEPTH_MAX, Namespace};
+use crate::types::Namespace;
 use std::collections::HashMap;
 use std::sync::Arc;
 
 /// The maximum number of definitions that share an unqualified name. Further ones are not found.
 const DEFINITIONS_MAX: usize = 1024;
-/// The maximum length of a qualified name's prefix, and the maximum number of prefixes that a lookup tries.
+/// The maximum length of a qualified name's prefix.
 const PREFIX_BYTES_MAX: usize = 2048;
-const PREFIXES_MAX: usize = 64;
 
 /// The offset at which each prefix of a unit's names starts to apply, in ascending order. A prefix is empty, or ends
 /// with `::`.
@@ -60,7 +59,7 @@ impl Index {
         name: &str,
         fit: Fit,
     ) -> Result<Option<Entry>, Ambiguous> {
-        let (wanted, last) = name.split_at(name.rfind("::").map_or(0, |at| at + 2));
+        let (wanted, last) = name.split_at(prefix_ends(name).last().unwrap_or(0));
         self.find_split(info, namespace, wanted, last, fit)
     }
 
@@ -154,60 +153,17 @@ impl Index {
 impl Entry {
     /// Returns the prefix of the entry's qualified name.
     pub fn prefix(&self) -> Arc<str> {
-        let declared = std::iter::successors(Some(self.clone()), Entry::source).take(ORIGINS_MAX).last();
-        let declared = declared.expect("the list starts with the entry itself");
-        let prefixes = declared.prefixes();
-        let count = prefixes.partition_point(|(start, _)| *start <= declared.raw.offset().0);
-        count.checked_sub(1).map(|last| prefixes[last].1.clone()).unwrap_or_default()
+        let declared = self.declaration();
+        prefix_at(&declared, &declared.prefixes()).unwrap_or_default()
     }
 
-    /// Returns the prefixes of the names that a function can use unqualified, the innermost first. `index` must cover the
-    /// function's unit.
-    pub fn visible_prefixes(&self, index: &Index) -> Vec<String> {
-        let own = self.prefix();
-        let mut visible = vec![format!("{own}{}::", self.name().unwrap_or_default())];
-        let starts = own.rmatch_indices("::").map(|(at, _)| &own[..at + 2]).take(DEPTH_MAX as usize);
-        if self.is_rust() {
-            // A module does not see the names of its parent. Blocks such as `{impl#0}` are not modules.
-            let is_module = |prefix: &&str| {
-                prefix
-                    .rsplit("::")
-                    .nth(1)
-                    .is_some_and(|last| !last.starts_with(|c: char| c == '{' || c.is_uppercase()))
-            };
-            visible.extend(starts.filter(is_module).take(1).map(String::from));
-            return visible;
-        }
-        visible.clear();
-        for prefix in starts {
-            let class = index.find(&self.info, Namespace::Tag, &prefix[..prefix.len() - 2], Fit::Whole);
-            visible.push(prefix.into());
-            let mut classes = Vec::from_iter(class.ok().flatten());
-            while let Some(class) = classes.pop().filter(|_| visible.len() < PREFIXES_MAX) {
-                let bases = class.children().filter(|child| child.tag() == gimli::DW_TAG_inheritance);
-                for base in bases.filter_map(|base| base.follow(gimli::DW_AT_type)) {
-                    visible.push(format!("{}{}::", base.prefix(), base.name().unwrap_or_default()));
-                    classes.push(base);
-                }
-            }
-        }
-        visible.push(String::new());
-        visible
-    }
-
-    /// Returns the enumeration that a function or a block defines with this enumerator.
-    pub fn local_enumeration(&self, name: &str) -> Option<Entry> {
-        let (owner, last) = name.rsplit_once("::").map_or((None, name), |(owner, last)| (Some(owner), last));
-        self.origin().children().filter(|child| child.tag() == gimli::DW_TAG_enumeration_type).find(
-            |enumeration| {
-                owner.map_or(!enumeration.is_scope(), |owner| enumeration.name().as_deref() == Some(owner))
-                    && enumeration.children().any(|item| item.name().as_deref() == Some(last))
-            },
-        )
+    pub(super) fn declaration(&self) -> Entry {
+        let sources = std::iter::successors(Some(self.clone()), Entry::source);
+        sources.take(ORIGINS_MAX).last().expect("the list starts with the entry itself")
     }
 
     /// Returns whether the names below the entry have its name in their prefix.
-    fn is_scope(&self) -> bool {
+    pub(super) fn is_scope(&self) -> bool {
         match self.tag() {
             gimli::DW_TAG_enumeration_type => self.raw.has_attr(gimli::DW_AT_enum_class),
             // This attribute marks an inline namespace.
@@ -221,11 +177,7 @@ impl Entry {
             return known.clone();
         }
         let found: Prefixes = if self.is_c() { Arc::default() } else { self.read_prefixes().into() };
-        let mut cache = self.info.prefixes.lock();
-        if cache.len() >= super::UNITS_CACHED_MAX {
-            cache.clear();
-        }
-        cache.entry(start).or_insert(found).clone()
+        self.info.prefixes.lock().entry(start).or_insert(found).clone()
     }
 
     fn read_prefixes(&self) -> Vec<(usize, Arc<str>)> {
@@ -254,11 +206,7 @@ impl Entry {
                 && let Some(name) = entry.name()
             {
                 // A nested class can be defined outside the class that declares it.
-                let declared = entry.source().and_then(|source| {
-                    let count = prefixes.partition_point(|(start, _)| *start <= source.raw.offset().0);
-                    Some(prefixes[count.checked_sub(1)?].1.clone())
-                });
-                let prefix = declared.unwrap_or(prefix);
+                let prefix = declared_prefix(&entry, &prefixes).unwrap_or(prefix);
                 open.extend(
                     (prefix.len() < PREFIX_BYTES_MAX).then(|| (depth, format!("{prefix}{name}::").into())),
                 );
@@ -282,4 +230,25 @@ impl Entry {
             }
         }
     }
+}
+
+/// Returns the prefix of an entry's separate declaration, given the prefixes of its unit up to the entry.
+fn declared_prefix(entry: &Entry, prefixes: &[(usize, Arc<str>)]) -> Option<Arc<str>> {
+    let declared = entry.declaration();
+    let is_earlier = (entry.unit.header.offset().0..entry.offset()).contains(&declared.offset());
+    is_earlier.then(|| prefix_at(&declared, prefixes))?
+}
+
+fn prefix_at(entry: &Entry, prefixes: &[(usize, Arc<str>)]) -> Option<Arc<str>> {
+    let count = prefixes.partition_point(|(start, _)| *start <= entry.raw.offset().0);
+    Some(prefixes[count.checked_sub(1)?].1.clone())
+}
+
+/// Returns the offset after each `::` in a name that is outside the arguments of a template.
+pub(super) fn prefix_ends(name: &str) -> impl Iterator<Item = usize> {
+    let mut depth = 0u32;
+    name.as_bytes().array_windows().enumerate().filter_map(move |(at, pair)| {
+        depth = (depth + u32::from(pair[0] == b'<')).saturating_sub(u32::from(pair[0] == b'>'));
+        (depth == 0 && pair == b"::").then_some(at + 2)
+    })
 }

@@ -68,8 +68,14 @@ impl Entry {
                 }
                 let item = |item: Entry| Some((item.name()?, item.number(gimli::DW_AT_const_value)?));
                 let names = Vec::from_iter(self.children().take(ITEMS_MAX).filter_map(item));
-                let is_signed =
-                    self.inner_type(depth).is_signed() || names.iter().any(|(_, value)| *value < 0);
+                // C++ promotes a plain enumeration to `int` if that holds all of its values.
+                let is_promoted = bytes == 4
+                    && !self.is_c()
+                    && !self.is_scope()
+                    && names.iter().all(|(_, value)| i32::try_from(*value).is_ok());
+                let is_signed = is_promoted
+                    || self.inner_type(depth).is_signed()
+                    || names.iter().any(|(_, value)| *value < 0);
                 let ty = Type::integer(bytes, is_signed, Style::Enum(names.into()));
                 self.info.enumerations.lock().insert(self.offset(), ty.clone());
                 ty
@@ -96,7 +102,7 @@ impl Entry {
     }
 
     /// Finds the structure that this entry declares.
-    fn definition(&self) -> Option<Entry> {
+    pub(super) fn definition(&self) -> Option<Entry> {
         self.info
             .index()
             .find_split(&self.info, Namespace::Tag, &self.prefix(), &self.name()?, Fit::Whole)
@@ -119,10 +125,16 @@ impl Entry {
                 ty: offset_bits.map_or(Type::Unknown, |_| member.value_type()),
             }
         };
+        let hiding = |child: Entry| match child.tag() {
+            gimli::DW_TAG_imported_declaration => child.follow(gimli::DW_AT_import)?.name(),
+            gimli::DW_TAG_member | gimli::DW_TAG_variable if child.is_declaration() => child.name(),
+            _ => None,
+        };
         let fields = self.children().filter(is_field).take(ITEMS_MAX).map(field).collect();
         Some(Layout {
             bytes: self.number(gimli::DW_AT_byte_size)? as u64,
             fields,
+            hiding: self.children().take(ITEMS_MAX).filter_map(hiding).collect(),
             is_aligned: self.raw.has_attr(gimli::DW_AT_alignment),
         })
     }

@@ -21,6 +21,8 @@ pub(crate) trait Names {
     fn value(&self, name: &str) -> Result;
     /// Returns whether an expression with this name follows the rules of Rust.
     fn is_rust(&self, name: &str) -> bool;
+    /// Returns whether the code is C, or is unknown.
+    fn is_c(&self) -> bool;
     fn find_type(&self, namespace: Namespace, name: &str) -> Option<Type>;
 }
 
@@ -36,11 +38,12 @@ pub(crate) fn parse(text: &str, names: &dyn Names) -> Result {
     let mut parser = Parser::new(text, names)?;
     let mut rest = text;
     let mut previous = "";
-    parser.is_rust = std::iter::from_fn(|| next_token(&mut rest)).any(|token| {
-        !matches!(std::mem::replace(&mut previous, token), "." | "->")
-            && is_name(token)
-            && names.is_rust(token)
-    });
+    parser.is_rust = names.is_rust("")
+        || std::iter::from_fn(|| next_token(&mut rest)).any(|token| {
+            !matches!(std::mem::replace(&mut previous, token), "." | "->")
+                && is_name(token)
+                && names.is_rust(token)
+        });
     let expression = parser.binary(0)?;
     parser.expect("")?;
     Ok(expression)
@@ -54,7 +57,11 @@ pub(crate) fn parse_type(text: &str, names: &dyn Names) -> Option<Type> {
 impl<'a> Parser<'a> {
     fn new(text: &'a str, names: &'a dyn Names) -> Result<Parser<'a>> {
         let mut rest = text;
-        if std::iter::from_fn(|| next_token(&mut rest)).nth(TOKENS_MAX).is_some() {
+        // The fields of `pair.0.1` look like one number.
+        let parts = |token: &str| {
+            if token.starts_with(|c: char| c.is_ascii_digit()) { token.split('.').count() } else { 1 }
+        };
+        if std::iter::from_fn(|| next_token(&mut rest)).map(parts).sum::<usize>() > TOKENS_MAX {
             return invalid(format!("an expression can have at most {TOKENS_MAX} tokens"));
         }
         Ok(Parser { rest: text, names, word: names.architecture().word_bytes(), is_rust: false })
@@ -85,6 +92,7 @@ impl<'a> Parser<'a> {
         invalid(match self.peek() {
             "" => format!("expected {expected} at the end"),
             "=" | "++" | "--" => "an expression cannot change the guest; to compare values, use ==".into(),
+            "as" => "write a cast as in C, such as (u64)x".into(),
             token => format!("expected {expected} before `{token}`"),
         })
     }
@@ -124,8 +132,7 @@ impl<'a> Parser<'a> {
             return self.unary()?.cast(ty, self.word);
         }
         if self.accept("sizeof") {
-            let ty =
-                self.type_in_parentheses()?.map_or_else(|| self.unary().map(|operand| operand.ty), Ok)?;
+            let ty = self.type_in_parentheses()?.map_or_else(|| self.operand_type(), Ok)?;
             let Some(bytes) = ty.bytes().filter(|bytes| *bytes > 0) else {
                 return invalid(format!("{} has no known size", ty.noun()));
             };
@@ -156,6 +163,17 @@ impl<'a> Parser<'a> {
                 }
                 operand => operand.scalar(self.word)?.binary("==", int(0), self.word),
             },
+        }
+    }
+
+    /// Parses the operand of `sizeof`. Truth values and constants have the types that they have in C.
+    fn operand_type(&mut self) -> Result<Type> {
+        let operand = self.unary()?;
+        match operand.operator {
+            Operator::Compare(_) | Operator::Logical { .. } | Operator::Known(_) if !self.names.is_c() => {
+                invalid("outside C, sizeof needs a type or a variable")
+            }
+            _ => Ok(operand.ty),
         }
     }
 
@@ -285,7 +303,9 @@ impl<'a> Parser<'a> {
             name if is_name(name) => {
                 self.next();
                 let find = |namespace| self.names.find_type(namespace, name);
-                sized_integer(name).or_else(|| find(Namespace::Typedef))
+                sized_integer(name)
+                    .or_else(|| find(Namespace::Typedef))
+                    .or_else(|| find(Namespace::Tag).filter(|_| !self.names.is_c()))
             }
             _ => None,
         };

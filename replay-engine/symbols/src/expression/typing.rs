@@ -7,6 +7,8 @@ use std::cmp::Ordering;
 
 /// The maximum number of fields that an error suggests.
 const SUGGESTIONS_MAX: usize = 8;
+/// The maximum number of references of Rust that one operator follows.
+const REFERENCES_MAX: usize = 3;
 const LONG_LONG: Type = Type::Integer { bytes: 8, is_signed: true, style: Style::Decimal };
 
 type Result<T = Expression> = std::result::Result<T, ExpressionError>;
@@ -33,6 +35,12 @@ impl Expression {
         let Type::Struct(structure) = &base.ty else {
             return invalid(format!("{} has no field {name}", base.ty.noun()));
         };
+        if base.ty.hides(name) {
+            return invalid(format!(
+                "{name} is static or comes from a `using`; write it with its class, as in {}::{name}",
+                structure.name
+            ));
+        }
         let mut fields = base.ty.fields();
         if let Some(field) = fields.iter().find(|field| field.name == name) {
             let operator = Operator::Field { offset_bits: field.offset_bits, bits: field.bits };
@@ -50,13 +58,12 @@ impl Expression {
     }
 
     /// Follows the references of Rust.
-    pub(super) fn target(self) -> Expression {
-        match &self.ty {
-            Type::Pointer { target, kind: PointerKind::RustReference, .. } => {
-                Expression::new((**target).clone(), Operator::Dereference, [self]).target()
-            }
-            _ => self,
+    pub(super) fn target(mut self) -> Expression {
+        for _ in 0..REFERENCES_MAX {
+            let Type::Pointer { target, kind: PointerKind::RustReference, .. } = &self.ty else { break };
+            self = Expression::new((**target).clone(), Operator::Dereference, [self]);
         }
+        self
     }
 
     /// Returns the expression as a condition. Rust has no integers there, so `!` keeps the meaning that it has in C.
@@ -97,13 +104,10 @@ impl Expression {
     /// Selects an element. The index of a slice is always checked, and that of an array if `is_checked` is set.
     pub(super) fn element(self, index: Expression, is_checked: bool, word: u64) -> Result {
         let (array, index) = (self.target(), index.operand());
-        let (element, array, count) = match &array.ty {
-            Type::Array { element, count } => {
-                ((**element).clone(), array.clone(), is_checked.then(|| long_long(*count)))
-            }
+        let (element, count) = match &array.ty {
+            Type::Array { element, count } => ((**element).clone(), is_checked.then_some(*count)),
             ty if ty.is_slice() && !ty.is_str() => {
-                let first = array.clone().field("data_ptr", word)?.dereference(word)?;
-                (first.ty.clone(), first, Some(array.field("length", word)?))
+                (array.clone().field("data_ptr", word)?.dereference(word)?.ty, None)
             }
             Type::Struct(structure) => {
                 return invalid(format!(
@@ -113,8 +117,8 @@ impl Expression {
             }
             _ => return array.binary("+", index, word)?.dereference(word),
         };
-        let operator = Operator::Element { bytes: stride(&element)? };
-        Ok(Expression::new(element, operator, [array, index.cast(LONG_LONG, word)?].into_iter().chain(count)))
+        let operator = Operator::Element { bytes: stride(&element)?, count };
+        Ok(Expression::new(element, operator, [array, index.cast(LONG_LONG, word)?]))
     }
 
     pub(super) fn cast(self, ty: Type, word: u64) -> Result {
@@ -128,13 +132,16 @@ impl Expression {
 
     /// Reads the string in an array or at an address. Without a length, it ends at a zero byte.
     pub(super) fn text(self, length: Option<Expression>, word: u64) -> Result {
-        if let slice = self.clone().target()
-            && slice.ty.is_slice()
-        {
-            let length = length.map_or_else(|| slice.clone().field("length", word), Ok)?;
-            return slice.field("data_ptr", word)?.text(Some(length), word);
-        }
+        let target = self.clone().target();
         let start = match self.ty {
+            _ if target.ty.is_slice() => {
+                let length = length.unwrap_or_else(|| long_long(u32::MAX.into())).cast(LONG_LONG, word)?;
+                return Ok(Expression::new(
+                    Type::Text,
+                    Operator::Text { is_terminated: false },
+                    [target, length],
+                ));
+            }
             Type::Text if length.is_none() => return Ok(self),
             Type::Array { .. } => self,
             _ => Expression::new(Type::Unknown, Operator::Dereference, [self.scalar(word)?]),
@@ -152,7 +159,9 @@ impl Expression {
                 "cannot compare the targets of these references; compare their fields, or cast them to u64",
             );
         }
-        check_conversion(&left.ty, &right.ty)?;
+        if !matches!(operator, "&&" | "||") {
+            check_conversion(&left.ty, &right.ty)?;
+        }
         let comparison = comparison(operator);
         let is_text = |ty: &Type| matches!(ty, Type::Text) || ty.is_str();
         if let Some(holds) = comparison.filter(|_| is_text(&left.ty) || is_text(&right.ty)) {

@@ -8,10 +8,10 @@ use crate::expression::{Expression, ExpressionError};
 use crate::symbol::{Symbol, SymbolKind};
 use crate::table::Symbols;
 use crate::tasks::Tasks;
-use crate::types::{Namespace, Signature, Style, Type};
+use crate::types::{Namespace, PointerKind, Signature, Style, Type};
 use crate::value::{Missing, Value};
 use std::cell::{OnceCell, RefCell};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 type Result = std::result::Result<Expression, ExpressionError>;
@@ -21,6 +21,9 @@ pub struct Globals<'a> {
     pub(super) symbols: &'a Symbols,
     pub(super) architecture: Architecture,
     known: RefCell<HashMap<String, Result>>,
+    /// The names in the symbol table, by qualified name.
+    raw_names: RefCell<HashMap<String, Option<Box<str>>>>,
+    notes: RefCell<BTreeSet<String>>,
     pub(super) tasks: OnceCell<Option<Arc<Tasks>>>,
 }
 
@@ -30,12 +33,35 @@ impl<'a> Globals<'a> {
         let of_file =
             symbols.files().find_map(|file| file.convention).filter(|_| !symbols.has_running_linux());
         let architecture = of_file.map_or(emulated, |convention| convention.architecture);
-        Globals { symbols, architecture, known: RefCell::default(), tasks: OnceCell::new() }
+        Globals {
+            symbols,
+            architecture,
+            known: RefCell::default(),
+            raw_names: RefCell::default(),
+            notes: RefCell::default(),
+            tasks: OnceCell::new(),
+        }
     }
 
     /// Returns the addresses of the symbols that expressions have named so far.
     pub fn used_addresses(&self) -> Vec<u64> {
         self.known.borrow().values().flatten().filter_map(|value| Some(value.fixed_range()?.0)).collect()
+    }
+
+    /// Returns a note on each name whose meaning is not certain.
+    pub fn notes(&self) -> Vec<String> {
+        self.notes.borrow().iter().cloned().collect()
+    }
+
+    pub(super) fn note(&self, text: String) {
+        self.notes.borrow_mut().insert(text);
+    }
+
+    /// Notes that a name was not found in its scopes, unless it is a function or has a global symbol.
+    pub(super) fn note_guess(&self, name: &str, value: &Expression) {
+        if !matches!(value.ty, Type::Function) && self.symbols.named(name).next().is_none() {
+            self.note(format!("{name} is not declared around this code, so it means the only {name} elsewhere; qualify it to be sure"));
+        }
     }
 
     pub(super) fn value(&self, name: &str) -> Result {
@@ -94,9 +120,18 @@ impl<'a> Globals<'a> {
         Ok(found.and_then(|entry| enumerator(entry.to_type(), name)))
     }
 
-    /// Returns the name in the symbol table of the variable that has exactly this qualified name.
-    pub(super) fn raw_name(&self, name: &str) -> Option<String> {
-        self.symbols.variables_called(name).next().map(|symbol| symbol.raw_name.to_string())
+    /// Looks up the variable that has exactly this qualified name in all units.
+    pub(super) fn shared_variable(&self, name: &str) -> Option<Result> {
+        let mut known = self.raw_names.borrow_mut();
+        let raw_name = known
+            .entry(name.into())
+            .or_insert_with(|| Some(self.symbols.shared_variable(name)?.raw_name.clone()));
+        Some(self.value(raw_name.as_ref()?))
+    }
+
+    /// Returns whether a variable is a reference of C++.
+    pub fn is_reference(&self, variable: &Symbol) -> bool {
+        matches!(self.type_of(variable), Type::Pointer { kind: PointerKind::Reference, .. })
     }
 
     /// Returns whether a name is that of a variable of Rust.

@@ -35,15 +35,19 @@ fn expressions_agree_with_the_cxx_compiler() {
         "n n==5 n>100 n+1 -n sizeof(n) point.y sizeof(point) *cursor cursor[1] cursor!=nullptr &linked==&::level linked \
          count ::count other::count net::count level other::level hidden LIMIT Base::LIMIT ::LIMIT SIZE ::SIZE own later \
          sockets Socket::sockets Open Mode::Shut net::Socket::Shut Green Colour::Red Light::Busy other::Light::Idle \
-         light==Light::Busy moved==Light::Idle vector.items[1]"
+         light==Light::Busy moved==Light::Idle vector.items[1] colour-6 sizeof(Point)"
             .split(' '),
     );
     let stores = String::from_iter(expressions.iter().map(|text| format!("*next++ = (long long)({text}); ")));
     for (board, options) in [(RISCV64, "-O0"), (RISCV32, "-O0 -gdwarf-4")] {
         let Some(guest) = Guest::new(board) else { continue };
+        guest.write("private.cc", "namespace net { static int SIZE = 98; namespace { int level = 99; } int f() { return SIZE++ + level++; } }");
+        guest.tool(&format!("gcc -g -c {} private.cc", board.options));
         guest.write("stores.h", &format!("#define EXPRESSIONS {stores}"));
-        let symbols =
-            guest.symbols(&format!("{options} -fno-exceptions -include stores.h {}", sources("names.cc")));
+        let symbols = guest.symbols(&format!(
+            "{options} -std=c++17 -fno-rtti -fno-exceptions -include stores.h {} private.o -Wl,--no-gc-sections",
+            sources("names.cc")
+        ));
         let globals = Globals::new(&symbols, board.architecture);
         let function = symbols.find_functions("Socket::check").unwrap()[0];
         let [entry, stored] = save(&guest, function, "names.cc", expressions.len());
@@ -59,12 +63,29 @@ fn expressions_agree_with_the_cxx_compiler() {
         assert_refused(
             &scope,
             &[
+                ("::only_here", "only_here"),
                 ("vector[1]", "cannot call the operator [] of Vector"),
                 ("Idle", "write one of Light::Idle, other::Light::Idle"),
                 ("second == this", "the base is not at the start"),
                 ("(struct Second *)this", "the base is not at the start"),
             ],
         );
+        assert_eq!(evaluate(&scope, "second && this", &entry), "1");
+        let line = line_of("names.cc", "@imported") as u32;
+        let pc = symbols.find_line("names.cc", line).unwrap().starts[0].pc.0;
+        assert_refused(&Scope::of_line(&globals, pc, "names.cc", line), &[("level", "write ::other::level")]);
+        let method = Scope::of_call(&globals, symbols.find_functions("limit").unwrap()[0]);
+        assert_eq!(
+            ["LIMIT", "SIZE", "later"].map(|text| evaluate(&method, text, &entry)),
+            ["40", "17", "43"]
+        );
+        assert_refused(&method, &[("own", "cannot reach"), ("this->later", "is static")]);
+        let lambda = Scope::of_call(&globals, symbols.find_functions("operator()").unwrap()[0]);
+        assert_eq!(["count", "SIZE+0"].map(|text| evaluate(&lambda, text, &entry)), ["50", "80"]);
+        assert!(lambda.default_values().iter().any(|(name, _)| name == "level"));
+        assert_refused(&lambda, &[("next", "has not captured")]);
+        assert!(matches!(&globals.notes()[..], [only] if only.starts_with("only_here is not declared")));
+        assert!(globals.is_reference(&symbols.find_variable("alias").unwrap()[0]));
         let anywhere = Scope::anywhere(&globals);
         assert_eq!(
             ["count", "net::count", "Light::Idle"].map(|text| evaluate(&anywhere, text, &entry)),
