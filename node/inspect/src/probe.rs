@@ -215,6 +215,7 @@ impl Probe {
         for call in self.take_open(point, address_space) {
             match call.capture.address_space.root == address_space.root || pc >> 63 == 0 {
                 _ if !has_returned => self.close(call, Err(Missing::NoReturn)),
+                _ if arrival.is_doubtful => self.close(call, Err(Missing::Unavailable)),
                 true => self.close(call, Ok(guest)),
                 false => self.close(call, Ok(&mut KernelOnly(guest))),
             }

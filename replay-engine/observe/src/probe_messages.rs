@@ -39,13 +39,15 @@ pub enum Reason {
 pub struct Arrival {
     /// Whether the last instruction was certainly not a return. Not every return is recognized as one.
     pub is_jump: bool,
+    /// Whether it was an indirect jump within the caller, which may be a return after a tail call.
+    pub is_doubtful: bool,
     /// The function of that instruction, or [`NO_FUNCTION`].
     pub function: u64,
 }
 
 impl Arrival {
     /// The arrival from code that was not observed.
-    pub const UNKNOWN: Arrival = Arrival { is_jump: false, function: NO_FUNCTION };
+    pub const UNKNOWN: Arrival = Arrival { is_jump: false, is_doubtful: false, function: NO_FUNCTION };
 
     /// Describes the arrival in `function` of a cursor that has left a block, and has not entered the next one.
     /// `is_direct` is set if that block ends with a direct branch to the return address.
@@ -55,19 +57,24 @@ impl Arrival {
         let stays_in_caller =
             cursor.function == function && function != NO_FUNCTION && !callees.contains(&function);
         Arrival {
-            is_jump: cursor.exit == Exit::Jump && (is_direct || stays_in_caller),
+            is_jump: cursor.exit == Exit::Jump && is_direct,
+            is_doubtful: cursor.exit == Exit::Jump && stays_in_caller,
             function: cursor.function,
         }
     }
 
     /// Stores the arrival in the hit of a [`Reason::Return`].
     pub fn into_hit(self, hit: RawHit) -> RawHit {
-        RawHit { address: self.function, related: self.is_jump.into(), ..hit }
+        RawHit {
+            address: self.function,
+            related: u64::from(self.is_jump) | u64::from(self.is_doubtful) << 1,
+            ..hit
+        }
     }
 
     /// Reverses [`Arrival::into_hit`].
     pub fn from_hit(hit: &RawHit) -> Arrival {
-        Arrival { is_jump: hit.related != 0, function: hit.address }
+        Arrival { is_jump: hit.related & 1 != 0, is_doubtful: hit.related & 2 != 0, function: hit.address }
     }
 }
 

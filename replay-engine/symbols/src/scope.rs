@@ -154,10 +154,7 @@ impl<'a> Scope<'a> {
         scope.convention = file.convention.unwrap_or(scope.convention);
         let Some(root) = file.unit_at(address) else { return scope };
         scope.convention.is_c = root.is_c();
-        let mut blocks = root.blocks_at(address);
-        if blocks.is_empty() {
-            blocks = root.nested_blocks_at(address);
-        }
+        let blocks = root.blocks_at(address);
         let frame = file.unwind_row(address).and_then(|row| match row.cfa() {
             gimli::CfaRule::RegisterAndOffset { register, offset } => Some((register.0, *offset)),
             gimli::CfaRule::Expression(_) => None,
@@ -256,7 +253,7 @@ impl<'a> Scope<'a> {
             if let Some(value) = unit.visible(name, self.globals)? {
                 return Ok(value);
             }
-            if !self.convention.is_c && !name.contains(':') {
+            if !self.is_c() && !name.contains(':') {
                 let value = unit.similar(name)?.map_or_else(|| self.globals.value(name), Ok)?;
                 self.globals.note_guess(name, &value);
                 return Ok(value);
@@ -350,7 +347,7 @@ impl Names for Scope<'_> {
     }
 
     fn is_c(&self) -> bool {
-        self.convention.is_c
+        self.unit.as_ref().is_none_or(|unit| !unit.root.is_cxx() && !unit.root.is_rust())
     }
 
     fn find_type(&self, namespace: Namespace, name: &str) -> Option<Type> {

@@ -163,13 +163,16 @@ impl Type {
         self.parts().into_iter().filter(|field| !field.name.is_empty()).collect()
     }
 
-    /// Returns whether a name in a class means something else than a field.
+    /// Returns whether a name in a class means something else than a field, or fields of several bases.
     pub fn hides(&self, name: &str) -> bool {
         let meaning = |part: Field| {
-            let Type::Struct(structure) = part.ty else { return None };
+            let Type::Struct(structure) = &part.ty else { return None };
             let layout = part.name.is_empty().then(|| structure.layout.as_ref())??;
-            let is_hidden = layout.hiding.iter().any(|other| other == name);
-            (is_hidden || layout.fields.iter().any(|field| field.name == name)).then_some(is_hidden)
+            if layout.hiding.iter().any(|other| other == name) {
+                return Some(true);
+            }
+            let count = |ty: &Type| ty.fields().iter().filter(|field| field.name == name).count();
+            layout.fields.iter().any(|field| field.name == name).then(|| count(&part.ty) < count(self))
         };
         self.parts().into_iter().find_map(meaning).unwrap_or(false)
     }

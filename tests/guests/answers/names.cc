@@ -3,10 +3,13 @@
 extern "C" void on_tick(void) {}
 extern "C" void on_fault(void) {}
 
-int own = 0, count = 1, level = 2, LIMIT = 3, SIZE = 4;
+int deep = 0, own = 0, count = 1, level = 2, LIMIT = 3, SIZE = 4;
 long long results[64];
 enum class Light : unsigned char { Idle = 7, Busy = 200 };
 enum Colour { Red = 5, Green } colour = Red;
+enum Flags : unsigned { None } flags = Flags(0x80000001);
+enum Wide { Low = 1, High = 0x80000000 };
+typedef long long Unit;
 int &alias = count;
 
 namespace other {
@@ -27,6 +30,9 @@ struct Second { int later = 42; };
 
 namespace net {
 int count = 50;
+namespace inner { int deep = 52; }
+namespace middle { using namespace inner; }
+using namespace middle;
 namespace {
 int hidden = 51;
 }
@@ -34,6 +40,7 @@ int hidden = 51;
 struct Socket : Base, Second {
     enum Mode { Open = 60, Shut };
     static int sockets;
+    using Second::later;
     Light light = Light::Busy;
     int &linked = level;
     void check(const int &n, Point &point, int *&cursor, const Vector &vector, Light &&moved, Second *second);
@@ -53,6 +60,8 @@ int imported() {
 __attribute__((noipa)) void Socket::check(const int &n, Point &point, int *&cursor, const Vector &vector, Light &&moved,
                                           Second *second) {
     enum { SIZE = 80 };
+    typedef char Unit;
+    Unit unit = 0;
     [](int level) { return count + level; }(90);
     Holder<other::Light, 17>().limit();
     long long *next = results;

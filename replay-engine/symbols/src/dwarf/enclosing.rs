@@ -1,7 +1,9 @@
 //! Lists the blocks, classes and namespaces in which a language looks for a name.
 
-use super::Entry;
 use super::names::prefix_ends;
+use super::{Entry, ORIGINS_MAX};
+use crate::types::Namespace;
+use std::collections::HashSet;
 
 /// The maximum number of scopes around one instruction.
 const SCOPES_MAX: usize = 64;
@@ -104,6 +106,21 @@ impl Enclosing {
         })
     }
 
+    /// Looks for a type among the scope's entries. In C++, a class hides a typedef too.
+    pub fn declares_type(&self, namespace: Namespace, name: &str) -> Option<Entry> {
+        let is_wanted = |child: &Entry| match child.tag() {
+            gimli::DW_TAG_typedef => namespace == Namespace::Typedef,
+            tag => {
+                (child.is_class() || tag == gimli::DW_TAG_enumeration_type)
+                    && (namespace == Namespace::Tag || child.is_cxx())
+            }
+        };
+        self.entry
+            .as_ref()?
+            .children()
+            .find(|child| is_wanted(child) && child.name().as_deref() == Some(name))
+    }
+
     fn of_prefix(prefix: String) -> Enclosing {
         Enclosing { prefix: Some(prefix), ..Enclosing::default() }
     }
@@ -127,7 +144,13 @@ fn add_class(scopes: &mut Vec<Enclosing>, class: Entry) {
         // A unit may only declare a class, even if it has some of its methods.
         let class = class.is_declaration().then(|| class.definition()).flatten().unwrap_or(class);
         let bases = class.children().filter(|child| child.tag() == gimli::DW_TAG_inheritance);
-        classes.extend(bases.filter_map(|base| base.follow(gimli::DW_AT_type)).take(SCOPES_MAX));
+        // A typedef may name the base.
+        let class_of = |base: Entry| {
+            std::iter::successors(Some(base), |one| one.follow(gimli::DW_AT_type))
+                .take(ORIGINS_MAX)
+                .find(Entry::is_class)
+        };
+        classes.extend(bases.filter_map(class_of).take(SCOPES_MAX));
         scopes.push(Enclosing {
             prefix: class.name().map(|_| class.inner_prefix()),
             entry: Some(class),
@@ -140,13 +163,15 @@ fn add_class(scopes: &mut Vec<Enclosing>, class: Entry) {
 /// namespace that contains both it and the directive.
 fn add_imports(scopes: &mut Vec<Enclosing>) {
     for index in (0..scopes.len()).rev() {
-        let directives = scopes[index]
-            .entry
-            .iter()
-            .flat_map(Entry::children)
-            .filter(|child| child.tag() == gimli::DW_TAG_imported_module);
-        let targets = directives.filter_map(|directive| directive.follow(gimli::DW_AT_import));
-        for target in Vec::from_iter(targets.take((2 * SCOPES_MAX).saturating_sub(scopes.len()))) {
+        let mut targets = Vec::from_iter(scopes[index].entry.iter().flat_map(Entry::imports));
+        let mut seen = HashSet::new();
+        while let Some(target) =
+            targets.pop().filter(|_| scopes.len() < 2 * SCOPES_MAX && seen.len() < SCOPES_MAX)
+        {
+            if !seen.insert(target.offset()) {
+                continue;
+            }
+            targets.extend(target.imports());
             let prefix = target.inner_prefix();
             let contains = |scope: &Enclosing| {
                 target.tag() == gimli::DW_TAG_enumeration_type
@@ -173,6 +198,11 @@ impl Entry {
             && (self.is_scope() || self.tag() == gimli::DW_TAG_enumeration_type);
         let name = self.name().filter(|_| is_named);
         format!("{}{}", self.prefix(), name.map(|name| name + "::").unwrap_or_default())
+    }
+
+    fn imports(&self) -> impl Iterator<Item = Entry> {
+        let directives = self.children().filter(|child| child.tag() == gimli::DW_TAG_imported_module);
+        directives.filter_map(|directive| directive.follow(gimli::DW_AT_import))
     }
 
     fn parent(&self) -> Option<Entry> {

@@ -12,15 +12,36 @@ impl Entry {
     /// Returns the function below this entry that contains `address`, followed by the inlined functions and the blocks
     /// that do, the outermost first.
     pub fn blocks_at(&self, address: u64) -> Vec<Entry> {
+        let blocks = self.search_blocks(address, false, &mut 0);
+        // GCC describes a lambda inside the function that defines it.
+        if blocks.is_empty() { self.search_blocks(address, true, &mut 0) } else { blocks }
+    }
+
+    /// `visited` is the offset of the last visited entry. Invalid links to siblings could otherwise lead back to it.
+    fn search_blocks(&self, address: u64, enters_functions: bool, visited: &mut usize) -> Vec<Entry> {
         // The nesting was limited when the file was loaded.
         for child in self.children() {
+            if child.offset() <= *visited {
+                break;
+            }
+            *visited = child.offset();
             let blocks = match child.tag() {
                 gimli::DW_TAG_subprogram | gimli::DW_TAG_inlined_subroutine | gimli::DW_TAG_lexical_block
                     if child.contains(address) =>
                 {
-                    [vec![child.clone()], child.blocks_at(address)].concat()
+                    [vec![child.clone()], child.search_blocks(address, false, visited)].concat()
                 }
-                gimli::DW_TAG_namespace | gimli::DW_TAG_structure_type => child.blocks_at(address),
+                gimli::DW_TAG_subprogram
+                | gimli::DW_TAG_lexical_block
+                | gimli::DW_TAG_class_type
+                | gimli::DW_TAG_union_type
+                    if enters_functions =>
+                {
+                    child.search_blocks(address, true, visited)
+                }
+                gimli::DW_TAG_namespace | gimli::DW_TAG_structure_type => {
+                    child.search_blocks(address, enters_functions, visited)
+                }
                 _ => continue,
             };
             if !blocks.is_empty() {
@@ -28,20 +49,6 @@ impl Entry {
             }
         }
         vec![]
-    }
-
-    /// Like [`Entry::blocks_at`], for a function that is described inside another one, as GCC's lambdas are.
-    pub fn nested_blocks_at(&self, address: u64) -> Vec<Entry> {
-        let is_outer = |child: &Entry| {
-            child.is_class()
-                || child.is_block()
-                || matches!(child.tag(), gimli::DW_TAG_subprogram | gimli::DW_TAG_namespace)
-        };
-        let search = |child: Entry| match child.tag() == gimli::DW_TAG_subprogram && child.contains(address) {
-            true => [vec![child.clone()], child.blocks_at(address)].concat(),
-            false => child.nested_blocks_at(address),
-        };
-        self.children().filter(is_outer).map(search).find(|blocks| !blocks.is_empty()).unwrap_or_default()
     }
 
     /// Returns this unit, or a better one for `address`. A unit that the linker has discarded seems to start at 0, where it
@@ -109,6 +116,23 @@ impl Entry {
         matches!(ty, Type::Float { bytes: 4 })
             && self.is_c()
             && self.owner_of(gimli::DW_AT_prototyped).is_none()
+    }
+
+    pub fn is_cxx(&self) -> bool {
+        use gimli::{
+            DW_LANG_C_plus_plus, DW_LANG_C_plus_plus_03, DW_LANG_C_plus_plus_11, DW_LANG_C_plus_plus_14,
+        };
+        // The last three codes are those of C++17, C++20 and C++23.
+        let dialects = [
+            DW_LANG_C_plus_plus,
+            DW_LANG_C_plus_plus_03,
+            DW_LANG_C_plus_plus_11,
+            DW_LANG_C_plus_plus_14,
+            DwLang(0x2a),
+            DwLang(0x2b),
+            DwLang(0x3a),
+        ];
+        self.language().is_some_and(|language| dialects.contains(&language))
     }
 
     pub fn is_rust(&self) -> bool {

@@ -68,14 +68,8 @@ impl Entry {
                 }
                 let item = |item: Entry| Some((item.name()?, item.number(gimli::DW_AT_const_value)?));
                 let names = Vec::from_iter(self.children().take(ITEMS_MAX).filter_map(item));
-                // C++ promotes a plain enumeration to `int` if that holds all of its values.
-                let is_promoted = bytes == 4
-                    && !self.is_c()
-                    && !self.is_scope()
-                    && names.iter().all(|(_, value)| i32::try_from(*value).is_ok());
-                let is_signed = is_promoted
-                    || self.inner_type(depth).is_signed()
-                    || names.iter().any(|(_, value)| *value < 0);
+                let is_signed =
+                    self.inner_type(depth).is_signed() || names.iter().any(|(_, value)| *value < 0);
                 let ty = Type::integer(bytes, is_signed, Style::Enum(names.into()));
                 self.info.enumerations.lock().insert(self.offset(), ty.clone());
                 ty
@@ -126,7 +120,9 @@ impl Entry {
             }
         };
         let hiding = |child: Entry| match child.tag() {
-            gimli::DW_TAG_imported_declaration => child.follow(gimli::DW_AT_import)?.name(),
+            gimli::DW_TAG_imported_declaration => {
+                child.follow(gimli::DW_AT_import).filter(Entry::is_declaration)?.name()
+            }
             gimli::DW_TAG_member | gimli::DW_TAG_variable if child.is_declaration() => child.name(),
             _ => None,
         };

@@ -21,7 +21,7 @@ pub(crate) trait Names {
     fn value(&self, name: &str) -> Result;
     /// Returns whether an expression with this name follows the rules of Rust.
     fn is_rust(&self, name: &str) -> bool;
-    /// Returns whether the code is C, or is unknown.
+    /// Returns whether the code is neither C++ nor Rust.
     fn is_c(&self) -> bool;
     fn find_type(&self, namespace: Namespace, name: &str) -> Option<Type>;
 }
@@ -121,10 +121,37 @@ impl<'a> Parser<'a> {
             left = match operator {
                 "&&" | "||" => left.truth(self.word)?.binary(operator, right.truth(self.word)?, self.word)?,
                 _ if self.is_rust => rust::binary(left.operand(), operator, right.operand(), self.word)?,
-                _ => left.binary(operator, right, self.word)?,
+                _ => {
+                    let types = [left.ty.clone(), right.ty.clone()];
+                    self.promoted(left, &types[1]).binary(
+                        operator,
+                        self.promoted(right, &types[0]),
+                        self.word,
+                    )?
+                }
             };
         }
         Ok(left)
+    }
+
+    /// Makes an enumeration of C++ signed if `int` holds its names. The result has 64 bits, because the debug information
+    /// does not show whether the source gives the enumeration an unsigned type.
+    fn promoted(&self, value: Expression, other: &Type) -> Expression {
+        let is_small = |ty: &Type| matches!(ty, Type::Integer { bytes: 4, style: Style::Enum(names), .. } if names.iter().all(|(_, value)| i32::try_from(*value).is_ok()));
+        let stays_signed = other.is_signed() || is_small(other) || other.bytes() < Some(4);
+        match &value.ty {
+            _ if self.names.is_c() => value,
+            ty if is_small(ty) && !ty.is_signed() && stays_signed => {
+                value.convert(Type::integer(8, true, Style::Decimal))
+            }
+            // Unlike in C, an enumerator has the type of its enumeration.
+            ty @ Type::Integer { bytes: 4, style: Style::Enum(names), .. }
+                if !is_small(ty) && names.iter().all(|(_, value)| u32::try_from(*value).is_ok()) =>
+            {
+                value.convert(Type::integer(4, false, Style::Decimal))
+            }
+            _ => value,
+        }
     }
 
     fn unary(&mut self) -> Result {
@@ -155,8 +182,8 @@ impl<'a> Parser<'a> {
             }
             "*" => operand.dereference(self.word),
             "&" => Ok(operand.address(self.word)),
-            "-" => operand.binary("*", int(-1), self.word),
-            "~" => operand.binary("^", int(-1), self.word),
+            "-" => self.promoted(operand, &Type::INT).binary("*", int(-1), self.word),
+            "~" => self.promoted(operand, &Type::INT).binary("^", int(-1), self.word),
             _ => match operand.operand() {
                 operand if self.is_rust && rust::has_bits(&operand) => {
                     Ok(Expression::new(operand.ty.clone(), Operator::Complement, [operand]))

@@ -37,7 +37,7 @@ impl Expression {
         };
         if base.ty.hides(name) {
             return invalid(format!(
-                "{name} is static or comes from a `using`; write it with its class, as in {}::{name}",
+                "{name} is static or in several bases; write a static member with its class, as in {}::{name}",
                 structure.name
             ));
         }

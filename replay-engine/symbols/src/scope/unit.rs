@@ -30,7 +30,7 @@ impl<'a> Unit<'a> {
 
     /// Looks up a name as the compiler does.
     pub fn visible(&self, name: &str, globals: &Globals) -> Result {
-        let scopes = self.scopes.get_or_init(|| Enclosing::around(&self.blocks));
+        let scopes = self.scopes();
         if let Some(name) = name.strip_prefix("crate::") {
             let root = scopes.iter().find_map(|scope| scope.prefix.as_ref()?.split_inclusive("::").next());
             return self.qualified(&format!("{}{name}", root.unwrap_or_default()), globals);
@@ -81,7 +81,12 @@ impl<'a> Unit<'a> {
     }
 
     pub fn find_type(&self, namespace: Namespace, name: &str) -> Option<Type> {
-        Some(self.index().find(&self.file.entries, namespace, name, Fit::End).ok()??.to_type())
+        let visible = self.scopes().iter().find_map(|scope| scope.declares_type(namespace, name));
+        Some(
+            visible
+                .or_else(|| self.index().find(&self.file.entries, namespace, name, Fit::End).ok()?)?
+                .to_type(),
+        )
     }
 
     pub fn variable(&self, variable: &Entry) -> Expression {
@@ -93,6 +98,10 @@ impl<'a> Unit<'a> {
             None => globals.shared_variable(name).transpose(),
             found => Ok(found),
         }
+    }
+
+    fn scopes(&self) -> &[Enclosing] {
+        self.scopes.get_or_init(|| Enclosing::around(&self.blocks))
     }
 
     fn index(&self) -> &Index {

@@ -35,7 +35,7 @@ fn expressions_agree_with_the_cxx_compiler() {
         "n n==5 n>100 n+1 -n sizeof(n) point.y sizeof(point) *cursor cursor[1] cursor!=nullptr &linked==&::level linked \
          count ::count other::count net::count level other::level hidden LIMIT Base::LIMIT ::LIMIT SIZE ::SIZE own later \
          sockets Socket::sockets Open Mode::Shut net::Socket::Shut Green Colour::Red Light::Busy other::Light::Idle \
-         light==Light::Busy moved==Light::Idle vector.items[1] colour-6 sizeof(Point)"
+         light==Light::Busy moved==Light::Idle vector.items[1] colour-6 ~colour Low-2 sizeof(Point) flags>1 flags deep sizeof(Unit)"
             .split(' '),
     );
     let stores = String::from_iter(expressions.iter().map(|text| format!("*next++ = (long long)({text}); ")));
