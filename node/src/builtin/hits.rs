@@ -39,6 +39,12 @@ pub(super) fn around(return_address: u64) -> Vec<u64> {
     [0, 2, 4].map(|bytes| return_address.wrapping_sub(bytes)).into()
 }
 
+/// Returns the length of the instruction at `pc`, if it is mapped.
+pub(super) fn instruction_bytes(machine: &Machine, pc: u64) -> Option<u8> {
+    let mut opcode = [0];
+    (machine.peek(pc, &mut opcode) == 1).then_some(if opcode[0] & 3 == 3 { 4 } else { 2 })
+}
+
 impl Hart<'_> {
     pub(super) fn new(machine: &Machine, number: u8) -> Option<Hart<'_>> {
         Some(Hart { view: machine.hart_view(number.into())?, number })
@@ -106,10 +112,8 @@ impl Hits {
         let pc = machine.hart().pc;
         let hart = &mut Hart { view: machine.view(), number: machine.current_hart() as u8 };
         probe.arrive(pc, arrival, hart);
-        let mut opcode = [0];
-        if machine.peek(pc, &mut opcode) == 1 {
-            let next = pc.wrapping_add(if opcode[0] & 3 == 3 { 4 } else { 2 });
-            probe.abandon(ReturnPoint { pc: next, sp: machine.hart().x[2] }, hart);
+        if let Some(bytes) = instruction_bytes(machine, pc) {
+            probe.abandon(ReturnPoint { pc: pc.wrapping_add(bytes.into()), sp: machine.hart().x[2] }, hart);
         }
     }
 

@@ -1,6 +1,6 @@
 //! Feeds the blocks that the built-in machine executes to a call tree, to count instructions and to find calls.
 
-use super::hits::{Hits, around, hit_at};
+use super::hits::{Hits, around, hit_at, instruction_bytes};
 use super::shifts::Shifts;
 use heddle_observe::call_tree::{CallTree, Switch};
 use heddle_observe::code_pages::PAGE;
@@ -265,9 +265,7 @@ fn slot(code: u64) -> usize {
 fn split(machine: &Machine, block: &ExecutedBlock, boundary: u64) -> Option<[ExecutedBlock; 2]> {
     let mut first = ExecutedBlock { pc: block.pc, ..ExecutedBlock::default() };
     while first.pc + u64::from(first.bytes) < boundary {
-        let mut opcode = [0];
-        (machine.peek(first.pc + u64::from(first.bytes), &mut opcode) == 1).then_some(())?;
-        first.bytes += if opcode[0] & 3 == 3 { 4 } else { 2 };
+        first.bytes += u16::from(instruction_bytes(machine, first.pc + u64::from(first.bytes))?);
         first.instructions += 1;
     }
     let rest = ExecutedBlock {
