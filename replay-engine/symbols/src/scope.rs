@@ -67,8 +67,7 @@ impl<'a> Scope<'a> {
         if let Some(signature) = signature {
             let Assignment { arguments, result } = scope.assign(pc, &signature);
             let mut arguments = arguments.into_iter();
-            let described = function.iter().flat_map(Entry::variables).filter(Entry::is_parameter);
-            let mut described = Vec::from_iter(described).into_iter();
+            let mut described = function.iter().flat_map(Entry::variables).filter(Entry::is_parameter);
             for (name, ty) in signature.parameters {
                 let location = match (arguments.next(), described.next(), &scope.unit) {
                     (passed, Some(parameter), Some(Unit { point, .. })) => {
@@ -338,10 +337,10 @@ impl Names for Scope<'_> {
         })
     }
 
-    fn is_rust(&self, name: &str) -> bool {
+    fn is_rust(&self, used: &[&str]) -> bool {
         let is_anywhere = self.call.is_none() && !self.is_syscall;
         self.unit.as_ref().map_or_else(
-            || is_anywhere && !name.is_empty() && self.globals.is_rust(name),
+            || is_anywhere && used.iter().any(|name| self.globals.is_rust(name)),
             |unit| unit.root.is_rust(),
         )
     }

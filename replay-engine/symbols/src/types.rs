@@ -202,8 +202,7 @@ impl Type {
         let Type::Struct(structure) = self else { return false };
         let has_fields =
             |layout: &Layout| layout.fields.iter().map(|field| &field.name).eq(["data_ptr", "length"]);
-        (structure.name.starts_with('&') || structure.name.starts_with("alloc::boxed::Box<"))
-            && structure.layout.as_ref().is_some_and(has_fields)
+        names_rust_reference(&structure.name) && structure.layout.as_ref().is_some_and(has_fields)
     }
 
     /// Returns whether this is a reference to a string of Rust.
@@ -246,4 +245,9 @@ impl Type {
             Type::Struct(_) => "a structure",
         }
     }
+}
+
+/// Returns whether Rust's compiler gives this name to a reference or a box.
+pub(crate) fn names_rust_reference(name: &str) -> bool {
+    name.starts_with('&') || name.starts_with("alloc::boxed::Box<")
 }

@@ -1,4 +1,4 @@
-// A guest in which C++ gives equal names different meanings. `check` stores what the compiler makes of EXPRESSIONS.
+// A guest in which C++ gives equal names different meanings. `check` runs EXPRESSIONS, which fill `results`.
 
 extern "C" void on_tick(void) {}
 extern "C" void on_fault(void) {}

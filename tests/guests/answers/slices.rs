@@ -1,4 +1,4 @@
-//! A guest whose function `check` stores what the compiler makes of the file EXPRESSIONS.
+//! A guest whose function `check` evaluates the array in the file EXPRESSIONS, and stores it in `results`.
 #![no_std]
 #![allow(warnings)]
 

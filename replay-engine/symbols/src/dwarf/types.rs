@@ -2,7 +2,7 @@
 
 use super::Entry;
 use super::names::Fit;
-use crate::types::{DEPTH_MAX, Field, Layout, Namespace, PointerKind, Style, Type};
+use crate::types::{DEPTH_MAX, Field, Layout, Namespace, PointerKind, Style, Type, names_rust_reference};
 use gimli::{DwAte, Operation};
 
 /// The maximum number of fields or enumerators that are read for one type.
@@ -87,9 +87,10 @@ impl Entry {
     }
 
     fn pointer_kind(&self) -> PointerKind {
-        let is_reference = |name: String| name.starts_with('&') || name.starts_with("alloc::boxed::Box<");
         match self.tag() {
-            gimli::DW_TAG_pointer_type if self.name().is_some_and(is_reference) => PointerKind::RustReference,
+            gimli::DW_TAG_pointer_type if self.name().is_some_and(|name| names_rust_reference(&name)) => {
+                PointerKind::RustReference
+            }
             gimli::DW_TAG_pointer_type => PointerKind::Plain,
             _ => PointerKind::Reference,
         }

@@ -23,7 +23,7 @@ impl Expression {
         formatter.text
     }
 
-    /// Returns what the formatted value does not show: the text of a string of Rust, or the name of a function.
+    /// Returns the text of a Rust `&str`, or the name of a function pointer's target.
     /// `name_at` returns the name of the function that starts at an address.
     pub fn detail(&self, guest: &mut dyn Guest, name_at: impl Fn(u64) -> Option<String>) -> Option<String> {
         if self.ty.is_str() {

@@ -19,8 +19,8 @@ type Result<T = Expression> = std::result::Result<T, ExpressionError>;
 pub(crate) trait Names {
     fn architecture(&self) -> Architecture;
     fn value(&self, name: &str) -> Result;
-    /// Returns whether an expression with this name follows the rules of Rust.
-    fn is_rust(&self, name: &str) -> bool;
+    /// Returns whether an expression with these names follows the rules of Rust.
+    fn is_rust(&self, used: &[&str]) -> bool;
     /// Returns whether the code is neither C++ nor Rust.
     fn is_c(&self) -> bool;
     fn find_type(&self, namespace: Namespace, name: &str) -> Option<Type>;
@@ -37,13 +37,9 @@ struct Parser<'a> {
 pub(crate) fn parse(text: &str, names: &dyn Names) -> Result {
     let mut parser = Parser::new(text, names)?;
     let mut rest = text;
-    let mut previous = "";
-    parser.is_rust = names.is_rust("")
-        || std::iter::from_fn(|| next_token(&mut rest)).any(|token| {
-            !matches!(std::mem::replace(&mut previous, token), "." | "->")
-                && is_name(token)
-                && names.is_rust(token)
-        });
+    let all = Vec::from_iter([""].into_iter().chain(std::iter::from_fn(|| next_token(&mut rest))));
+    let used = all.array_windows().filter(|[before, token]| is_name(token) && !matches!(*before, "." | "->"));
+    parser.is_rust = names.is_rust(&Vec::from_iter(used.map(|[_, name]| *name)));
     let expression = parser.binary(0)?;
     parser.expect("")?;
     Ok(expression)
@@ -174,7 +170,7 @@ impl<'a> Parser<'a> {
         let operator = self.next();
         let operand = self.unary()?;
         match operator {
-            // Released versions have treated a C++ reference as a pointer.
+            // Scripts may follow a C++ reference as if it were a pointer.
             "*" if matches!(operand.operator, Operator::Referent)
                 && !matches!(operand.ty, Type::Pointer { .. } | Type::Array { .. }) =>
             {
@@ -332,7 +328,7 @@ impl<'a> Parser<'a> {
                 let find = |namespace| self.names.find_type(namespace, name);
                 sized_integer(name)
                     .or_else(|| find(Namespace::Typedef))
-                    .or_else(|| find(Namespace::Tag).filter(|_| !self.names.is_c()))
+                    .or_else(|| if self.names.is_c() { None } else { find(Namespace::Tag) })
             }
             _ => None,
         };

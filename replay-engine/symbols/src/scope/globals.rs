@@ -92,7 +92,7 @@ impl<'a> Globals<'a> {
                     ))
                 }
                 Err(error) => {
-                    let found = self.enumerator(name, Fit::End)?;
+                    let found = self.enumerator(name)?;
                     found.ok_or_else(|| ExpressionError::Invalid(error.to_string()))
                 }
             }
@@ -106,15 +106,11 @@ impl<'a> Globals<'a> {
     }
 
     /// Looks up an enumerator in all files.
-    pub(super) fn enumerator(
-        &self,
-        name: &str,
-        fit: Fit,
-    ) -> std::result::Result<Option<Expression>, ExpressionError> {
+    fn enumerator(&self, name: &str) -> std::result::Result<Option<Expression>, ExpressionError> {
         if let Some(ty) = self.symbols.btf().and_then(|btf| btf.find_type(Namespace::Enumerator, name)) {
             return Ok(enumerator(ty, name));
         }
-        let in_file = |file: &ElfFile| file.entries.find(Namespace::Enumerator, name, fit).transpose();
+        let in_file = |file: &ElfFile| file.entries.find(Namespace::Enumerator, name, Fit::End).transpose();
         let found =
             self.symbols.files().find_map(in_file).transpose().map_err(|error| ambiguous(name, error))?;
         Ok(found.and_then(|entry| enumerator(entry.to_type(), name)))

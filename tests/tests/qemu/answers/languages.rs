@@ -1,4 +1,4 @@
-//! Checks in process that an expression means what the compiler of C++ or Rust makes of it, or is refused.
+//! Compares the values of C++ and Rust expressions with those that the compiled guest has computed.
 
 use super::expressions::evaluate;
 use super::saved::Saved;
