@@ -424,7 +424,8 @@ pub fn restore(
     }
     adaptation.inspect(|adaptation| adaptation.convert(&mut parts.rest));
     if qemu.has(Quirk::RunsTimersWhenLoading) {
-        saved_state::hold_timers(&mut parts.rest).context("the snapshot has no clock")?;
+        let shift = saved_state::fixed_shift(&spec.icount);
+        saved_state::hold_timers(&mut parts.rest, shift).context("the snapshot has no clock")?;
     }
     let ram = (0..root.ram.len()).map(|block| pages(root, block, source)).collect::<Result<Vec<_>>>()?;
     let names: Vec<(String, u64)> = root.ram.iter().map(|(name, bytes, _)| (name.clone(), *bytes)).collect();

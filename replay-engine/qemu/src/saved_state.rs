@@ -56,6 +56,24 @@ fn find(bytes: &[u8], wanted: &[u8]) -> Option<usize> {
     memchr::memmem::find(bytes, wanted)
 }
 
+/// Returns the `shift` value in the options of `-icount`, or `None` if it is absent or `auto`.
+pub fn fixed_shift(icount: &str) -> Option<u32> {
+    icount.split(',').find_map(|option| option.strip_prefix("shift=")?.parse().ok())
+}
+
+/// Returns the guest's time in nanoseconds, from the icount subsection whose fields start at offset `bias`.
+fn virtual_clock(state: &[u8], bias: usize, shift: Option<u32>) -> Result<i64, SavedStateError> {
+    let instructions = number(state, bias + 8)?;
+    let tail = state.get(bias + ICOUNT_BYTES..).ok_or(SavedStateError::Invalid)?;
+    let auto_shift = find(&tail[..tail.len().min(256)], SHIFT)
+        .and_then(|at| tail.get(at + SHIFT.len() + 5).copied())
+        .map(u32::from);
+    // QEMU starts with a shift of 3 in `auto` mode.
+    let shift = auto_shift.or(shift).unwrap_or(3);
+    let passed = instructions.checked_shl(shift).ok_or(SavedStateError::Invalid)?;
+    number(state, bias)?.checked_add(passed).ok_or(SavedStateError::Invalid)
+}
+
 /// Returns `state` with its instruction count reset to zero and its clock unchanged, and without the vAPIC
 /// device. `shift` is the `-icount` shift, or `None` for `auto`.
 pub fn reset_icount(mut state: Vec<u8>, shift: Option<u32>) -> Result<Vec<u8>, SavedStateError> {
@@ -73,15 +91,7 @@ pub fn reset_icount(mut state: Vec<u8>, shift: Option<u32>) -> Result<Vec<u8>, S
     let time = number(&state, clock)?;
     if state[subsections_at..].starts_with(ICOUNT) {
         let bias = subsections_at + ICOUNT.len();
-        let instructions = number(&state, bias + 8)?;
-        let tail = state.get(bias + ICOUNT_BYTES..).ok_or(SavedStateError::Invalid)?;
-        let auto_shift = find(&tail[..tail.len().min(256)], SHIFT)
-            .and_then(|at| tail.get(at + SHIFT.len() + 5).copied())
-            .map(u32::from);
-        // QEMU starts with a shift of 3 in `auto` mode.
-        let shift = auto_shift.or(shift).unwrap_or(3);
-        let passed = instructions.checked_shl(shift).ok_or(SavedStateError::Invalid)?;
-        let sum = number(&state, bias)?.checked_add(passed).ok_or(SavedStateError::Invalid)?;
+        let sum = virtual_clock(&state, bias, shift)?;
         state[bias..bias + 8].copy_from_slice(&sum.to_be_bytes());
         state[bias + 8..bias + 16].fill(0);
     } else {
@@ -100,14 +110,14 @@ pub fn remove_log_position(state: &mut Vec<u8>) {
 }
 
 /// Rewrites `sections`, the non-RAM part of a state, so that no timer fires while QEMU loads them. Returns
-/// `None` if there is no valid icount subsection.
+/// `None` if there is no valid icount subsection. `shift` is the `-icount` shift, or `None` for `auto`.
 ///
 /// A guest is usually paused for a snapshot just when a timer is due. While QEMU 11 loads such a state, it
 /// fires that timer immediately, instead of at the timer's checkpoint in the log. This function therefore
 /// sets the saved clock back, and appends a final section that restores the true value. It also moves the
 /// subsection with the icount shift ahead of all timers, because the clock can read far too high until QEMU
 /// has loaded the shift.
-pub fn hold_timers(sections: &mut Vec<u8>) -> Option<()> {
+pub fn hold_timers(sections: &mut Vec<u8>, shift: Option<u32>) -> Option<()> {
     let timer = find(sections, TIMER)?;
     let head = timer.checked_sub(HEAD)?;
     let subsections_at = timer + TIMER.len() + TIMER_BYTES;
@@ -116,10 +126,12 @@ pub fn hold_timers(sections: &mut Vec<u8>) -> Option<()> {
     let inner = subsections_at + ICOUNT.len() + ICOUNT_BYTES;
     let footer = [&[END], &sections[head + 1..timer]].concat();
     let last = [sections.get(head..inner)?, &footer].concat();
-    if let Some(shift) = find(&sections[inner..sections.len().min(inner + 256)], SHIFT) {
-        sections.get_mut(inner..inner + shift + SHIFT.len() + SHIFT_BYTES)?.rotate_left(shift);
+    if let Some(at) = find(&sections[inner..sections.len().min(inner + 256)], SHIFT) {
+        sections.get_mut(inner..inner + at + SHIFT.len() + SHIFT_BYTES)?.rotate_left(at);
     }
-    let early_bias = number(sections, bias).ok()?.saturating_sub(OVERDUE);
+    // The clock must not become negative. An rtl8139 reads it as unsigned while it loads, and would never catch up.
+    let setback = virtual_clock(sections, bias, shift).ok()?.clamp(0, OVERDUE);
+    let early_bias = number(sections, bias).ok()?.saturating_sub(setback);
     sections[bias..bias + 8].copy_from_slice(&early_bias.to_be_bytes());
     // Insert the section before the byte that terminates the stream.
     let end = sections.len() - 1;
@@ -200,16 +212,30 @@ mod tests {
         let timers = b"\x05\x13timer/icount/timers...".to_vec();
         let shift = [SHIFT, &[9; SHIFT_BYTES]].concat();
         let pit = section(3, b"\x05i8254\0\0\0\0", b"due");
-        let saved =
-            [timer(5, &[icount(100, 7), timers.clone(), shift.clone()].concat()), pit.clone(), vec![0]]
-                .concat();
-        let first = timer(5, &[icount(100 - OVERDUE, 7), shift, timers].concat());
+        let saved = [
+            timer(5, &[icount(OVERDUE + 100, 7), timers.clone(), shift.clone()].concat()),
+            pit.clone(),
+            vec![0],
+        ]
+        .concat();
+        let first = timer(5, &[icount(100, 7), shift, timers].concat());
         let mut held = saved.clone();
-        hold_timers(&mut held).unwrap();
-        assert_eq!(held, [first, pit, timer(5, &icount(100, 7)), vec![0]].concat());
+        hold_timers(&mut held, None).unwrap();
+        assert_eq!(held, [first, pit, timer(5, &icount(OVERDUE + 100, 7)), vec![0]].concat());
         for cut in 0..saved.len() {
-            hold_timers(&mut saved[..cut].to_vec());
-            hold_timers(&mut saved[cut..].to_vec());
+            hold_timers(&mut saved[..cut].to_vec(), None);
+            hold_timers(&mut saved[cut..].to_vec(), None);
+        }
+    }
+
+    #[test]
+    fn never_sets_clock_below_zero() {
+        let auto_shift = [SHIFT, &[0, 0, 0, 2, 0, 6], &[0; 8]].concat();
+        for (shift, subsection, bias) in [(Some(5), vec![], -(7 << 5)), (None, auto_shift, -(7 << 6))] {
+            let first = |bias| timer(5, &[icount(bias, 7), subsection.clone()].concat());
+            let mut held = [first(100), vec![0]].concat();
+            hold_timers(&mut held, shift).unwrap();
+            assert_eq!(held, [first(bias), timer(5, &icount(100, 7)), vec![0]].concat());
         }
     }
 

@@ -130,6 +130,18 @@ fn virtio_rng_with_a_driver_replays_from_snapshots() {
     assert_replays_from_snapshots(IDLE_DRIVER, "-icount shift=10 -device virtio-rng-pci,addr=5");
 }
 
+/// Heddle sets the clock back while QEMU 11 loads a snapshot, and the guest here has run for less time than that.
+#[test]
+fn rtl8139_replays_from_the_first_milliseconds() {
+    let qemu = root().join("target/qemu11/qemu-system-x86_64");
+    let site = Site { qemu, ..Site::new("mov $5000000,%ecx; loop .") };
+    site.heddle(&format!("record qemu --name guest -- {QEMU} -icount shift=0 -nic user,model=rtl8139"));
+    site.heddle("index guest --snapshots 4");
+    let report = site.heddle("replay guest --spans 5 --timeout 60s -o json").json();
+    let starts = Vec::from_iter(report["spans"].as_array().unwrap().iter().map(|span| &span["from"]));
+    assert!(starts.len() > 2 && starts[1..].iter().all(|from| **from != 0), "{report}");
+}
+
 #[test]
 fn virtio_net_replays_after_pauses_while_it_sends() {
     let site = Site::new(SENDING_DRIVER);

@@ -4,7 +4,7 @@ use crate::files::input_file;
 use crate::qemu::snapshot::qcow2::Qcow2;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_qemu::command::{Disk, Plan, PlanMode, Refusals, Refused, StateSource};
-use heddle_qemu::saved_state::reset_icount;
+use heddle_qemu::saved_state::{fixed_shift, reset_icount};
 use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -47,11 +47,6 @@ pub(super) fn ensure_snapshot_in_writable_images(plan: &Plan) -> Result<()> {
         );
     }
     Ok(())
-}
-
-/// Returns the `shift` value in the options of `-icount`, or `None` if it is absent or `auto`.
-pub(super) fn fixed_shift(icount: &str) -> Option<u32> {
-    icount.split(',').find_map(|option| option.strip_prefix("shift=")?.parse().ok())
 }
 
 /// Fails if a disk was resized after snapshot `name`, because `qemu-img convert` would give the snapshot the new size.
