@@ -185,6 +185,20 @@ impl Subject {
             None => Subject::Calls(name.into()),
         }
     }
+
+    /// Returns whether a hit means that a CPU reaches a chosen instruction, which need not start a function.
+    pub fn is_instruction(&self) -> bool {
+        match self {
+            Subject::Line { .. } => true,
+            Subject::Accesses { .. }
+            | Subject::Calls(_)
+            | Subject::Syscalls(_)
+            | Subject::Traps
+            | Subject::Exceptions
+            | Subject::Races(_)
+            | Subject::Console(_) => false,
+        }
+    }
 }
 
 /// A hit with its values.

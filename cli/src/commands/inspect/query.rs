@@ -80,7 +80,7 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
         && command.before.is_none()
         && command.value.is_none()
         && !recordings.iter().any(|recording| recording.manifest.is_tail);
-    let is_line = matches!(search.subject, Subject::Line { .. });
+    let is_line = search.subject.is_instruction();
     let no_hits = match &search.subject {
         _ if command.process.is_some() => {
             "no hits meet the conditions; `heddle profile` lists the processes and tasks".into()

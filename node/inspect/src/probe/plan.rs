@@ -5,6 +5,7 @@ use crate::guest_symbols::GuestSymbols;
 use heddle_observe::hits::RawHit;
 use heddle_observe::job::Goal;
 use heddle_proto::query::values::ValueRequest;
+use heddle_proto::question::Subject;
 use heddle_symbols::{Architecture, Expression, ExpressionError, Globals, Missing, Scope, Tasks, split_list};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,27 +50,27 @@ struct Draft<'a> {
 }
 
 impl Plan {
-    /// Parses the expressions of `request` for the hits of `goal`. `line` is the source line that the goal stands for.
+    /// Parses the expressions of `request` for the hits of `subject`, which has been resolved to `goal`.
     /// `is_variable` is set if `goal` watches a variable of a Linux program.
     /// Fails if an expression is invalid at every site. This call blocks.
     pub fn new(
         symbols: &Arc<GuestSymbols>,
         architecture: Architecture,
+        subject: &Subject,
         goal: &Goal,
-        line: Option<(&str, u32)>,
         is_variable: bool,
         request: &ValueRequest,
     ) -> Result<Plan, QueryError> {
         let globals = &Globals::new(&symbols.table, architecture);
-        let mut drafts: Vec<Draft> = match (goal, line) {
+        let mut drafts: Vec<Draft> = match (goal, subject) {
             (Goal::Calls(functions), _) => {
                 functions.iter().map(|pc| Draft::new(Some(*pc), Scope::of_call(globals, *pc), None)).collect()
             }
-            (Goal::Points(points), Some((file, line))) => points
+            (Goal::Points(points), Subject::Line { file, line }) => points
                 .iter()
-                .map(|pc| Draft::new(Some(*pc), Scope::of_line(globals, *pc, file, line), None))
+                .map(|pc| Draft::new(Some(*pc), Scope::of_line(globals, *pc, file, *line), None))
                 .collect(),
-            (Goal::Points(points), None) => {
+            (Goal::Points(points), Subject::Syscalls(_)) => {
                 let syscalls =
                     symbols.table.syscalls().into_iter().filter(|one| points.contains(&one.address));
                 syscalls
@@ -144,7 +145,7 @@ impl Plan {
             needs_loads,
             symbols: symbols.clone(),
             sites: drafts.into_iter().map(|draft| (draft.pc, Arc::new(draft.site))).collect(),
-            has_calls: matches!((goal, line), (Goal::Calls(_), _) | (Goal::Points(_), None)),
+            has_calls: matches!(goal, Goal::Calls(_)) || matches!(subject, Subject::Syscalls(_)),
             has_backtraces: request.backtrace,
             notes,
         })

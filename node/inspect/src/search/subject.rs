@@ -56,7 +56,7 @@ pub(super) async fn resolve(
 
 /// Returns whether the hits of a search are executions of chosen instructions, which no summary has.
 pub(super) fn has_points(subject: &Subject) -> bool {
-    matches!(subject, Subject::Line { .. } | Subject::Syscalls(_))
+    subject.is_instruction() || matches!(subject, Subject::Syscalls(_))
 }
 
 /// Resolves the names in `subject`. Also returns notes on the hits that the emulator cannot see.
@@ -123,10 +123,9 @@ fn add_plan(
         }
         bail!(QueryError::Invalid("Heddle reads values only on little-endian x86, Arm and RISC-V".into()));
     };
-    let line =
-        if let Subject::Line { file, line } = &search.subject { Some((file.as_str(), *line)) } else { None };
     let request = search.values.clone().unwrap_or_default();
-    let plan = Plan::new(symbols, architecture, &resolved.goal, line, resolved.is_variable, &request)?;
+    let plan =
+        Plan::new(symbols, architecture, &search.subject, &resolved.goal, resolved.is_variable, &request)?;
     resolved.notes.extend(plan.notes.clone());
     // A summary can answer for a function without arguments and result.
     resolved.plan = (search.needs_values() || plan.has_values() || resolved.is_variable).then(|| plan.into());
@@ -135,7 +134,7 @@ fn add_plan(
             .notes
             .push("on this board, Heddle cannot read most RAM, so values in memory are <unmapped>".into());
     }
-    if line.is_some() && board.hides_registers {
+    if search.subject.is_instruction() && board.hides_registers {
         resolved.notes.push("QEMU 8 shows no registers at most lines, so local variables are <unavailable>; record with QEMU 7.2 or 9.2 and later".into());
     }
     Ok(())
