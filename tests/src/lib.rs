@@ -28,6 +28,7 @@ pub mod recording_model;
 pub mod sim;
 pub mod stores;
 pub mod surface;
+pub mod tutorial;
 pub mod workload;
 
 pub use child::{Child, CommandOutput, is_installed, run};

@@ -38,3 +38,5 @@ mod semihosting;
 mod startup;
 mod unreplayable_devices;
 mod upgrades;
+#[cfg(target_arch = "x86_64")]
+mod walkthroughs;

@@ -34,6 +34,18 @@ fn readme_figures_match_benchmarks() {
     }
 }
 
+/// The generated pages and the architecture pages do not count.
+#[test]
+fn manual_stays_short() {
+    let exempt = ["options.md", "json.md", "architecture.md", "architecture"]
+        .map(|name| root().join("docs").join(name));
+    let mut pages = files_with_extension(&root().join("docs"), "md");
+    pages.retain(|page| !exempt.iter().any(|exempt| page.starts_with(exempt)));
+    let count = |page| std::fs::read_to_string(page).unwrap().split_whitespace().count();
+    let words: usize = pages.iter().map(count).sum();
+    assert!((10_000..=33_000).contains(&words), "the manual has {words} words; make room for what you add");
+}
+
 #[test]
 fn link_targets_exist() {
     let mut errors = vec![];
