@@ -59,6 +59,9 @@ pub struct Query {
     /// List only exceptions among the `traps`, and neither interrupts nor semihosting calls.
     ///
     /// System calls count as exceptions. The PSCI calls that QEMU answers itself do not.
+    ///
+    /// In Linux, most exceptions are harmless page faults. Add `--last --before do_coredump` to see the one that has
+    /// crashed a program.
     #[arg(long)]
     pub exceptions: bool,
     /// Print these C expressions with each hit, such as 'len, dev->state, str(name), retval' (repeatable).
@@ -71,6 +74,8 @@ pub struct Query {
     #[arg(long = "if", id = "if", value_name = "CONDITION", allow_hyphen_values = true, help_heading = VALUES)]
     pub conditions: Vec<String>,
     /// List only the hits in the Linux process with this name or id, or in the thread or task with it.
+    ///
+    /// Linux names a process after its program's file, without the directory.
     #[arg(long, value_name = "PROCESS", help_heading = VALUES)]
     pub process: Option<String>,
     /// Print the stack with each hit, except for `traps`.

@@ -23,9 +23,13 @@ pub struct Board {
     /// Whether TrustZone hides most RAM from an observer.
     pub has_trustzone: bool,
     /// Whether QEMU's observer can translate any virtual address.
+    ///
+    /// On RISC-V, that needs QEMU 8.1. With an older one, an address in RAM is assumed to be physical.
     pub can_translate: bool,
     /// Whether an observer lacks the values of device registers.
     pub hides_device_values: bool,
     /// Whether an observer lacks the registers inside a translated block.
+    ///
+    /// On Arm, floating-point registers and Linux's tasks are then unavailable too.
     pub hides_registers: bool,
 }

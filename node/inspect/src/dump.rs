@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// The size of the pieces that become holes in the file if they hold only zeros.
 const HOLE_BYTES: usize = 64 << 10;
 
-/// A core file in memory.
+/// A core file in memory. It holds a second copy of the guest's RAM.
 pub struct Dump {
     /// The start of the file.
     pub header: CoreHeader,

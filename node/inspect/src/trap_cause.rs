@@ -7,6 +7,7 @@ use heddle_observe::trap_log::X86_SOFTWARE;
 use heddle_proto::riscv;
 
 /// The bits of a Cortex-M's CFSR, with their meanings. The two bits that only say whether an address is valid have none.
+/// CFSR and HFSR keep the bits of earlier faults until the guest clears them.
 const CFSR: [(u32, &str, &str); 20] = [
     (0, "IACCVIOL", "execution is not allowed"),
     (1, "DACCVIOL", "the MPU denies the access"),

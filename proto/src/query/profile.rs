@@ -18,6 +18,8 @@ pub struct Profile {
     /// The guest's time in nanoseconds, including `idle_ns`.
     pub guest_ns: u64,
     /// The guest's time during which all CPUs waited for an interrupt.
+    ///
+    /// It includes the stalls of chaos scheduling, but not polling.
     pub idle_ns: u64,
 }
 
@@ -54,6 +56,7 @@ impl Function {
     }
 
     /// Returns the name, or a placeholder for a function without a symbol.
+    /// The placeholder has the entry address, which can differ between the runs of a Linux program.
     pub fn label(&self) -> String {
         match (&self.name, self.address) {
             (Some(name), _) => name.clone(),

@@ -75,6 +75,7 @@ pub struct RaceStep {
 
 impl Race {
     /// Returns the icount of the last step.
+    /// The race lies at this position.
     pub fn icount(&self) -> u64 {
         self.steps.last().map_or(0, |step| step.hit.icount)
     }

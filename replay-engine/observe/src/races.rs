@@ -192,6 +192,7 @@ impl<W: FnMut(&[u8])> RaceDetector<W> {
     }
 
     /// Notes an instruction that may end a critical section. Others may use the data of that section from now on.
+    /// This also hides a check that a thread makes before it sleeps on a mutex.
     pub fn synchronize(&mut self, icount: u64) {
         let Context { recent, back, .. } = &mut self.current;
         let may_have_raced = icount.wrapping_sub(*back) <= NEARBY_INSTRUCTIONS;

@@ -6,6 +6,8 @@
 //!
 //! The file holds each physical byte once. One segment covers each physical range, and one each virtual range, because
 //! gdb walks no page tables.
+//!
+//! drgn's `crashed_thread()` reads the CPU that `panic` has noted, so it needs a position after the start of `panic`.
 
 use crate::architecture::Architecture::{self, *};
 use crate::architecture::X86_64_SAVED_REGISTERS;

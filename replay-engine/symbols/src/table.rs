@@ -490,6 +490,7 @@ fn align_with_kernel(mut file: ElfFile, kernel: &[Symbol]) -> Option<ElfFile> {
 }
 
 /// Chooses one function for each address of code. A label is ignored if it lies within a function that has a size.
+/// In assembly code, a function's name ends where a nested function starts.
 fn function_ranges(all: &[Symbol]) -> Vec<(Range<u64>, usize)> {
     let is_function = |index: &usize| all[*index].kind == SymbolKind::Function && all[*index].bytes > 0;
     let mut order: Vec<usize> = (0..all.len()).filter(is_function).collect();

@@ -125,6 +125,7 @@ impl Backtrace {
 }
 
 /// Returns whether a function only passes on an indirect call or a return, to keep the CPU from speculating.
+/// Backtraces omit the frames of such functions.
 pub fn is_thunk(function: &str) -> bool {
     (function.starts_with("__x86_indirect_") && function.contains("thunk"))
         || function.ends_with("_return_thunk")

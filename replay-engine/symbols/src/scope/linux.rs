@@ -1,4 +1,6 @@
 //! Finds the system calls of a 64-bit Linux.
+//!
+//! A search stops at each call's handler. A call with an unknown number is therefore missing, or is `ni_syscall`.
 
 use super::Scope;
 use super::globals::Globals;

@@ -84,6 +84,7 @@ impl Tracefile {
 
 impl SourceFile {
     /// Counts a function that has run only inlined as called once, and gives each function its first line.
+    /// A closure or a nested function also counts as called if later lines of its parent have run.
     fn reconcile(&mut self) {
         // A compiler's copies of a function share their first line.
         let mut by_line: BTreeMap<u32, Vec<&mut u64>> = BTreeMap::new();
