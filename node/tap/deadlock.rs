@@ -8,6 +8,8 @@
 //! When the tap finds this deadlock, it makes QEMU deliver asynchronous events at once, as it does without
 //! record/replay, for the rest of the run. Logging the command's events would be useless, because a replay does not
 //! make the command's requests, and so numbers the guest's later requests differently.
+//!
+//! Without the tap or QEMU's symbols, such a command hangs the monitor.
 
 use super::exported::symbol_or_local;
 use super::libc::{close, open64};

@@ -2,6 +2,9 @@
 //!
 //! The node names the socket of QEMU's gdb stub in `HEDDLE_TAP_GDB`. A debugger stops the guest when it attaches, or
 //! else starts it.
+//!
+//! With several CPUs, the turns do not follow the debugger. Under gdb's `scheduler-locking on`, the guest therefore
+//! hangs at a step of a CPU whose turn it is not.
 
 use super::exported::at_stop_and_start;
 use super::internals::{Machine, Opaque};

@@ -9,6 +9,9 @@
 //!   The migration parameter `announce-rounds=0` would prevent it, but QEMU then crashes at the device's next reset.
 //!
 //! QEMU 11.1 fires overdue timers by itself, before the guest resumes. Its recordings therefore turn announcements off.
+//!
+//! After the user's `-loadvm`, the guest does announce its address, for about a second. QEMU does not save that
+//! progress, so a snapshot from that second does not replay. With QEMU 11, none of that recording's snapshots do.
 
 use super::exported::{at_stop_and_start, symbol_or_local};
 use super::internals::{

@@ -2,6 +2,7 @@
 //!
 //! `quit` would end QEMU before the node has saved the final state, so a running guest's `quit` only asks the node to end
 //! the recording. `stop` first empties the queue of events.
+//! A QMP client therefore gets the reply to `quit` before the `STOP` and `SHUTDOWN` events of the recording's end.
 //!
 //! The other commands change the guest without an event in the log. The tap logs some of them itself, and
 //! notes the rest so that the node can warn: bit N of the header's `monitor_commands` is set once command N has been used

@@ -72,6 +72,8 @@ pub struct RecordCommon {
     ///
     /// With --keep-last or `--roles infer`, the replay starts only after the guest has ended. With --repeat, this also
     /// replays the passing runs that are kept.
+    ///
+    /// If the guest passed but the replay is inconclusive, the exit code is 6 or 8.
     #[arg(long)]
     pub verify: bool,
     /// Print nothing of Heddle's own on standard error, except for errors.

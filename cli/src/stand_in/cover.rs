@@ -3,6 +3,9 @@
 //! The harness runs in a private mount namespace, in which a stand-in is mounted over each of these programs, and the
 //! program itself is mounted in the run's directory. A stand-in mounts the programs back in a namespace of its own, so
 //! QEMU runs from its usual path and finds its modules and firmware.
+//!
+//! Without root, this needs a user namespace. Other users' files then belong to `nobody`, also in a guest's shared
+//! folders.
 
 use super::script::{Script, Settings};
 use crate::exit::{INCOMPATIBLE, USAGE, coded};

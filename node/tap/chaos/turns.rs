@@ -8,6 +8,8 @@
 //!
 //! The CPU may then be *starved*: for a while, it runs only if all others sleep or spin. If another CPU reaches the block in which it
 //! has stopped, the two have *collided*, and may go on through that code together, in a burst of the shortest slices.
+//!
+//! A starved Linux may print `hrtimer: interrupt took ...`, which is harmless.
 
 use super::random::Random;
 use crate::budget;

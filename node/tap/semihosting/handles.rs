@@ -3,6 +3,9 @@
 //! QEMU does not save this table in a snapshot. Each record therefore carries a copy, which a replay restores before
 //! QEMU serves the request. If the tap cannot call the table's functions, the copy is empty, and a guest that has
 //! open handles replays only from power-on.
+//!
+//! The same holds for a span that needs more than [`HANDLES_MAX`] handles, an earlier `SYS_ERRNO`, or unread input of
+//! semihosting's `chardev`, because nothing restores those.
 
 use super::{GUEST_FILE, STDERR, STDIN};
 use crate::exported::symbol;

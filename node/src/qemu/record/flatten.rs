@@ -1,5 +1,7 @@
 //! Converts each disk into one self-contained image before recording. This applies to disks with backing
 //! files, host directories (`fat:`), and disks that start from an internal snapshot. Read-only flash images become raw files.
+//!
+//! The result is not cached, so the conversion delays the start of every recording.
 
 use crate::files::disk_image::FileVersion;
 use crate::files::input_file;

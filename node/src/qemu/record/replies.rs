@@ -3,6 +3,7 @@
 //! Events wait here until their blocks are stored, so the log never refers to a missing block. The tap's ring keeps
 //! them meanwhile, which bounds the memory, blocks a guest that reads too fast, and preserves them if the node crashes.
 //! A reply that keeps its data is just as valid, so recovery and a failed upload simply leave the data in the log.
+//! So does `--keep-last`. Recordings do not share such data.
 
 use crate::delivery::is_reachable;
 use crate::delivery::writer::SeriesWriter;

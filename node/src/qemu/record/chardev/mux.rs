@@ -153,6 +153,7 @@ impl Mux {
 
     /// Moves the focus to the next port. A monitor does not notice this, so the multiplexer prints the line break and
     /// the prompt that the monitor would print.
+    /// Unlike in QEMU, a half-typed command stays in the monitor.
     fn switch(&mut self, printed: &mut Vec<u8>) {
         if self.ports[self.focus].is_hmp {
             printed.extend(b"\r\n");

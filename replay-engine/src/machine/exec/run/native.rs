@@ -27,6 +27,7 @@ impl Machine {
 
     /// Returns whether the next block may run as native code. Without the fast TLB, native code would have to
     /// return for every memory access.
+    /// That is the case while `mstatus.MXR` is set, and in machine mode with locked PMP entries.
     #[inline(always)]
     pub(super) fn can_run_natively(&self, cache: &CodeCache) -> bool {
         cache.native.execution() != Execution::Interpreter
