@@ -62,6 +62,7 @@ data:
   {{- $key := required (printf "cannot add hosts to the certificate, because the Secret %s has no ca.key" $secret) (get $known.data "ca.key") }}
   {{- $authority = buildCustomCert (get $known.data "ca.crt") $key }}
   {{- else }}
+  {{- /* genCA writes a PKCS #1 key. `heddle certificate` needs PKCS #8, so users convert it with `openssl pkey`. */}}
   {{- $authority = genCA (printf "%s authority" $name) (int .Values.tls.days) }}
   {{- end }}
   {{- $certificate := genSignedCert "heddle part" $addresses $hosts (int .Values.tls.days) $authority }}

@@ -2,7 +2,7 @@
 //!
 //! A tunnel is a gRPC stream that carries the bytes of one connection. TLS runs inside it, so the replica
 //! authenticates the client itself. Each tunnel has its own connection to the coordinator, so an upload never
-//! delays a heartbeat or another tunnel.
+//! delays a heartbeat or another tunnel. If that connection uses TLS too, the data is encrypted twice.
 //!
 //! On the client's network, a replica's address may belong to another server, even to a replica of another
 //! cluster. Every server therefore sends a random instance id with its responses, and the coordinator lists the

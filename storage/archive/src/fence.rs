@@ -60,7 +60,7 @@ impl Lock<'_> {
     }
 }
 
-/// Removes earlier locks and ended leases. Stops if the bucket refuses a deletion.
+/// Removes earlier locks and ended leases. Stops if the bucket refuses a deletion, so they accumulate in such a bucket.
 async fn remove_old_markers(bucket: &Bucket, lock: u64) -> Result<()> {
     let mut old: Vec<Name> = bucket.list(TURNS).await?.into_iter().map(|listed| listed.name).collect();
     old.retain(|name| *name < Name::Lock(lock));

@@ -4,6 +4,8 @@
 //! Comparing the applied index with the commit index would not work. A lagging follower does not know the
 //! leader's commit index, and under steady writes the two are rarely equal. Instead, the replica repeatedly
 //! waits until it has applied everything that the leaders have committed, and measures how long that takes.
+//!
+//! A drained replica still votes, so it is available. A replica that lags only because its disk is full is not.
 
 use crate::raft::handle::Handle;
 use crate::raft::{RequestError, Status};

@@ -1,4 +1,6 @@
 //! Runs two replays with the plugin's tracer, and compares what it has written at each of their common pauses.
+//!
+//! The tracer sees the registers of x86, Arm and RISC-V, on QEMU 7.2 and since 9.0. The report says if it lacks some.
 
 use super::Side;
 use super::sampling::{advance_both, differing_registers, quiet_icount};
@@ -100,7 +102,8 @@ impl Run {
     }
 }
 
-/// Returns whether both builds tell a plugin the value of each access.
+/// Returns whether both builds tell a plugin the value of each access, as QEMU does since 9.2. The tracer then hashes
+/// the value that a store was meant to write. Otherwise it reads RAM back.
 pub(super) fn reports_values(sides: [&Side; 2]) -> bool {
     sides.iter().all(|Side { build, .. }| match build.plugin_api {
         Some(newest) => newest >= API_WITH_VALUES,

@@ -1,5 +1,7 @@
 //! Builds the OTLP exporters. Their connections use Heddle's own rustls setup, because tonic's TLS features
 //! would conflict with the connector in [`crate::channel`].
+//!
+//! The exporters retry a failed export a few times and then drop its data, so an outage cannot stop a component.
 
 use super::monitor::{Monitor, Monitored};
 use super::settings::{Endpoint, Protocol, Settings};
