@@ -117,6 +117,9 @@ pub fn remove_log_position(state: &mut Vec<u8>) {
 /// sets the saved clock back, and appends a final section that restores the true value. It also moves the
 /// subsection with the icount shift ahead of all timers, because the clock can read far too high until QEMU
 /// has loaded the shift.
+///
+/// A device that derives its state from the clock while it loads keeps the error, as Arm's cycle counter does. Such a
+/// span diverges, and is replayed from power-on.
 pub fn hold_timers(sections: &mut Vec<u8>, shift: Option<u32>) -> Option<()> {
     let timer = find(sections, TIMER)?;
     let head = timer.checked_sub(HEAD)?;

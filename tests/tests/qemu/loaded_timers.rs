@@ -1,5 +1,6 @@
 //! Tests devices whose timers are not the same after QEMU has paused the guest or loaded its state.
 
+use crate::emulator_bugs::{self, FIRMWARE, PC, newer_qemu};
 use heddle_tests::{CommandOutput, Embedded, is_full, multiboot, root, run};
 use std::path::PathBuf;
 use std::process::Command;
@@ -133,13 +134,16 @@ fn virtio_rng_with_a_driver_replays_from_snapshots() {
 /// Heddle sets the clock back while QEMU 11 loads a snapshot, and the guest here has run for less time than that.
 #[test]
 fn rtl8139_replays_from_the_first_milliseconds() {
-    let qemu = root().join("target/qemu11/qemu-system-x86_64");
-    let site = Site { qemu, ..Site::new("mov $5000000,%ecx; loop .") };
-    site.heddle(&format!("record qemu --name guest -- {QEMU} -icount shift=0 -nic user,model=rtl8139"));
-    site.heddle("index guest --snapshots 4");
-    let report = site.heddle("replay guest --spans 5 --timeout 60s -o json").json();
+    let site = emulator_bugs::Site::new(newer_qemu(11, "x86_64"));
+    // This firmware never sleeps, so it ends after 8 ms whatever the host's load.
+    let code = "mov $200, %ebx; 1: work; mov $46, %al; print; dec %ebx; jnz 1b";
+    site.assemble("", &FIRMWARE.replace("CODE", code));
+    let line = PC.replace("-nic none", "-nic user,model=rtl8139");
+    site.heddle(&format!("record qemu --name guest -- {} {line}", site.qemu.display())).expect(0);
+    site.heddle("index guest --snapshots 4").expect(0);
+    let report = site.heddle("replay guest --spans 5 --timeout 60s -o json").expect(0).json();
     let starts = Vec::from_iter(report["spans"].as_array().unwrap().iter().map(|span| &span["from"]));
-    assert!(starts.len() > 2 && starts[1..].iter().all(|from| **from != 0), "{report}");
+    assert!(starts.len() > 1 && starts[1..].iter().all(|from| **from != 0), "{report}");
 }
 
 #[test]
