@@ -122,7 +122,13 @@ impl Entry {
         let name = self
             .string(file.path_name())
             .filter(|name| name.rsplit(['/', '\\']).next() == wanted.rsplit('/').next())?;
-        let root = self.unit.comp_dir.clone().map(gimli::AttributeValue::String);
+        // Directory 0 is the unit's own, which is relative in a reproducible build.
+        let root = self
+            .unit
+            .comp_dir
+            .clone()
+            .filter(|_| file.directory_index() != 0)
+            .map(gimli::AttributeValue::String);
         let directories =
             [root, file.directory(header)].into_iter().flatten().filter_map(|value| self.string(value));
         Some(PathBuf::from_iter(directories.chain([name]).map(|part| part.replace('\\', "/"))))

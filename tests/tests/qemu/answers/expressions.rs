@@ -3,7 +3,8 @@
 use super::saved::Saved;
 use super::{AARCH64, Board, CORTEX_M, Guest, RISCV32, RISCV64, X86_64, line_of, sources};
 use heddle_inspect::stack::backtrace;
-use heddle_symbols::{Globals, Guest as _, Scope};
+use heddle_replay_engine::guest::LOOM_ELF;
+use heddle_symbols::{ElfFile, Globals, Guest as _, Scope, Symbols};
 use heddle_tests::seed;
 
 const BOARDS: [Board; 5] = [RISCV32, RISCV64, CORTEX_M, AARCH64, X86_64];
@@ -34,6 +35,13 @@ fn variables_agree_with_gdb() {
             assert_eq!(values, Vec::from_iter(saved.output.lines()), "{} {level}", board.qemu);
         }
     }
+}
+
+#[test]
+fn line_names_a_relative_build_directory_once() {
+    let symbols = Symbols::new(vec![ElfFile::parse(LOOM_ELF, None).unwrap()], None);
+    let start = &symbols.find_line("loom.c", 92).unwrap().starts[0];
+    assert_eq!(start.file.as_deref(), Some("replay-engine/guest/loom.c"));
 }
 
 /// The steps pass through prologues, epilogues and a recursion.
