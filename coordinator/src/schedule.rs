@@ -383,6 +383,9 @@ impl Scheduler {
             (_, false) if against.split_once("+flip").is_some_and(|(base, _)| self.is_offered(&[base])) => {
                 format!("build {against}, which needs nodes with --allow-fault-injection")
             }
+            (_, false) if against.starts_with(BROUGHT) => {
+                format!("build {against}, an upload that needs nodes with a matching --allow-emulators")
+            }
             (_, false) => format!("build {against}"),
             (true, true) => format!("both {own} and {against}"),
             (false, true) => {

@@ -36,11 +36,20 @@ impl Cause {
         Some(words[..=mnemonic].join(" "))
     }
 
-    /// Returns [`Cause::differs`] without repetitions. The name of a device stands for each of its fields.
+    /// Returns [`Cause::differs`] without repetitions and remarks. The name of a device stands for each of its fields.
     pub fn distinct_differs(&self) -> Vec<&str> {
         let mut seen = HashSet::new();
-        self.differs.iter().map(String::as_str).filter(|name| seen.insert(*name)).collect()
+        self.differs
+            .iter()
+            .map(String::as_str)
+            .filter(|name| !is_remark(name) && seen.insert(*name))
+            .collect()
     }
+}
+
+/// Returns whether a hunt's difference is a sentence such as "side B ended" or "and 3 more", or the first word of one.
+pub fn is_remark(difference: &str) -> bool {
+    matches!(difference.split(' ').next(), Some("side" | "and"))
 }
 
 /// The point at which the replay of a recording noticed a divergence.
@@ -241,6 +250,13 @@ mod tests {
         assert!(serde_json::to_value(&computed).unwrap().get("next").is_none());
         assert_eq!(serde_json::to_value(computed.to_view()).unwrap(), released("defect"));
         assert_eq!(Finding { against: None, ..computed }.next_step(), format!("heddle hunt {}", ID.short()));
+    }
+
+    #[test]
+    fn distinct_differs_omit_remarks() {
+        let finding: Finding = serde_json::from_value(released("defect")).unwrap();
+        let differs = ["side", "a0", "page", "page", "and"].map(String::from).into();
+        assert_eq!(Cause { differs, ..finding.cause }.distinct_differs(), ["a0", "page"]);
     }
 
     #[test]

@@ -55,10 +55,10 @@ pub fn grouped_text(findings: &[Finding], details: impl Iterator<Item = String>)
 /// Formats a finding for a terminal, in one or two lines.
 pub fn text(finding: &Finding) -> String {
     let Cause { kind, instruction, pc, .. } = &finding.cause;
+    let differs = finding.cause.distinct_differs();
     let cause = plain(&match (instruction, pc) {
-        (Some(instruction), _) => {
-            format!("{instruction}, differs in {}", finding.cause.distinct_differs().join(", "))
-        }
+        (Some(instruction), _) if differs.is_empty() => format!("{instruction}, {kind}"),
+        (Some(instruction), _) => format!("{instruction}, differs in {}", differs.join(", ")),
         (None, Some(pc @ 1..)) => format!("{kind}, pc {pc:#x}"),
         (None, _) => kind.clone(),
     });

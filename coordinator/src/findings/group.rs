@@ -23,14 +23,20 @@ fn finding(group: &[&Case], replays: &[Replay]) -> Finding {
     // One cause can occur in several spans of the same recording.
     let mut seen = HashSet::new();
     let distinct = group.iter().filter(|case| seen.insert(case.occurrence.id));
-    Finding {
+    let replay = &replays[shortest.replay];
+    let mut finding = Finding {
         cause: shortest.cause.clone(),
         classification: shortest.classification,
         is_known: false,
         recordings: distinct.map(|case| replays[case.replay].name.clone()).collect(),
         icount: shortest.icount,
-        against: replays[shortest.replay].candidate(),
+        against: replay.candidate(),
         next: None,
         occurrences: group.iter().map(|case| case.occurrence.clone()).collect(),
+    };
+    // A hunt from the start would end at the recording's first divergence.
+    if replay.divergences.first().is_some_and(|(from, _)| *from < shortest.from_icount) {
+        finding.next = Some(format!("{} --from {}", finding.next_step(), shortest.from_icount));
     }
+    finding
 }

@@ -346,6 +346,7 @@ fn builds_are_offered_only_if_one_healthy_node_has_all() {
     assert!(s.is_offered(&["b"]) && s.is_offered(&["c"]) && !s.is_offered(&["b", "c"]));
     assert!(s.explain_unoffered("b", "b+flip:3:x1:2").contains("--allow-fault-injection"));
     assert!(!s.explain_unoffered("b", "d+flip:3:x1:2").contains("--allow-fault-injection"));
+    assert!(s.explain_unoffered("b", "brought:qemu-d").contains("--allow-emulators"));
     s.nodes.get_mut("one").unwrap().is_quarantined = true;
     assert!(!s.is_offered(&["b"]));
 }

@@ -178,6 +178,11 @@ fn one_change_does_not_hide_a_later_one_and_both_can_be_accepted() {
     assert!(first["compared_instructions"].as_u64() < first["instructions"].as_u64(), "{first}");
     accept(&site, &first);
     assert_eq!(replay_suite(&site, &candidate, 0)["known"], 1);
+    for finding in first["findings"].as_array().unwrap() {
+        let next = finding["next"].as_str().unwrap().strip_prefix("heddle ").unwrap();
+        let report = site.heddle(&format!("{next} -o json")).expect(3).json();
+        assert_eq!(report["finding"]["instruction"], finding["instruction"], "{next}");
+    }
     let later = site.heddle(&format!("hunt g --from end-16000 -o json --against {}", candidate.display()));
     assert_blames(&later.expect(3).json(), "blsi", false);
 }

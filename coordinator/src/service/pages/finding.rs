@@ -1,6 +1,6 @@
 //! The page of one divergence, with the finding that it belongs to.
 
-use super::findings::{FindingSummary, is_remark};
+use super::findings::FindingSummary;
 use super::result::{divergences, hunt_result};
 use super::{PAGE_ROWS, RecordingLink, ResultPages, not_found};
 use crate::findings::{debug_icount, noticed_at};
@@ -10,7 +10,7 @@ use crate::work::job::Job;
 use crate::work::summary::{Verdict, judgement};
 use heddle_link::caller::Caller;
 use heddle_proto::RecordingId;
-use heddle_proto::finding::{Finding, Occurrence, shell_quote};
+use heddle_proto::finding::{Finding, Occurrence, is_remark, shell_quote};
 use heddle_proto::query::Hex;
 use heddle_proto::report::{Explanation, Interval};
 use heddle_proto::verdict::{self, Masked, Side, TaskResult};

@@ -66,24 +66,13 @@ impl FindingSummary {
             kind: finding.cause.kind.clone(),
             instruction: finding.cause.instruction.clone(),
             operation: finding.cause.operation(),
-            differs: finding
-                .cause
-                .distinct_differs()
-                .into_iter()
-                .filter(|name| !is_remark(name))
-                .map(String::from)
-                .collect(),
+            differs: finding.cause.distinct_differs().into_iter().map(String::from).collect(),
             pc: finding.cause.pc.map(Hex),
             recordings: finding.recordings.len(),
             examples: finding.recordings.iter().take(EXAMPLES).cloned().collect(),
             first: finding.occurrences.first().map(|first| (first.id, first.icount)),
         }
     }
-}
-
-/// Returns whether a hunt's difference is a sentence such as "side B ended" or "and 3 more", or the first word of one.
-pub(super) fn is_remark(difference: &str) -> bool {
-    matches!(difference.split(' ').next(), Some("side" | "and"))
 }
 
 /// The findings of one batch.
