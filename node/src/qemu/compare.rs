@@ -326,13 +326,13 @@ impl Search<'_> {
             false => "it was found by comparing whole states at intervals, so an earlier difference may have disappeared".into(),
         };
         let explanation = match traced.last.as_ref().filter(|last| last.icount + 1 == end && !has_reset) {
-            Some(executed) => {
-                // A pause before a trap shows the interrupted instruction, but the first of the handler has run instead.
-                if self.has_trap_at(end - 1) && executed.pc != report.finding.pc {
-                    report.blame(executed)?;
-                }
-                describe(executed, &mut report, caveat)
+            // A pause before a trap shows the interrupted instruction, whereas the trace has the handler's first.
+            Some(executed) if self.has_trap_at(end - 1) && executed.pc != report.finding.pc => {
+                let note =
+                    "a trap comes before this instruction, so the source line may be that of its handler";
+                Explanation { caveat, notes: vec![note.into()], ..Explanation::default() }
             }
+            Some(executed) => describe(executed, &mut report, caveat),
             None => Explanation { caveat, ..Explanation::default() },
         };
         Ok(Some((report.finding, explanation)))

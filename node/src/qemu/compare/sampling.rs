@@ -69,19 +69,6 @@ pub(super) struct Report {
     pub(super) baseline: Stepper,
 }
 
-impl Report {
-    /// Makes the finding name an instruction of the baseline's trace.
-    pub(super) fn blame(&mut self, executed: &Executed) -> Result<()> {
-        let Report { finding, baseline, .. } = self;
-        baseline.selected = Some(executed.cpu.into());
-        let lines = disassembly::lines(|command| baseline.hmp(command), &format!("{:#x}", executed.pc), 1)?;
-        finding.instruction = lines.into_iter().next().map(|(_, text)| text).unwrap_or_default();
-        finding.pc = executed.pc;
-        finding.hart = baseline.cpu_for_report();
-        Ok(())
-    }
-}
-
 /// Searches for a difference between two replays.
 pub(super) struct Sampler<'a> {
     a: &'a Side,
@@ -374,8 +361,13 @@ impl<'a> Sampler<'a> {
     /// Like [`Sampler::report`], but compares only the states before the instruction.
     pub(super) fn report_without_step(&mut self, executed: &Executed) -> Result<Report> {
         let (mut report, y) = self.pause_before(executed.icount + 1)?;
-        report.blame(executed)?;
-        self.count(&report.baseline, &y);
+        let Report { finding, baseline: x, .. } = &mut report;
+        x.selected = Some(executed.cpu.into());
+        let lines = disassembly::lines(|command| x.hmp(command), &format!("{:#x}", executed.pc), 1)?;
+        finding.instruction = lines.into_iter().next().map(|(_, text)| text).unwrap_or_default();
+        finding.pc = executed.pc;
+        finding.hart = x.cpu_for_report();
+        self.count(x, &y);
         Ok(report)
     }
 
