@@ -201,10 +201,16 @@ impl ResultPages {
         let icount = icount.or(interval.as_ref().map(noticed_at)).ok_or_else(missing)?;
         let noticed_pc = interval.as_ref().map(|interval| interval.pc).filter(|_| adopted.is_none());
         let short_id = job.recording.short();
-        let hunt = match job.against == job.recorded_build() {
+        let mut hunt = match job.against == job.recorded_build() {
             true => format!("hunt {short_id}"),
             false => format!("hunt {short_id} --against {}", shell_quote(&job.against)),
         };
+        // A hunt from the start would end at the first divergence.
+        if let Some((from, _)) = diverged
+            && divergences(&job).any(|(earlier, _)| earlier < from)
+        {
+            hunt += &format!(" --from {from}");
+        }
         Ok(FindingPage {
             recording,
             verdict: Verdict::of(&job),
