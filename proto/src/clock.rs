@@ -76,13 +76,11 @@ impl GuestClock {
     pub fn new(manifest: &Manifest, snapshots: &[v1::SnapshotRow]) -> GuestClock {
         let has_state = manifest.qemu().is_some_and(|spec| spec.state.is_some());
         let starts_at_power_on = !manifest.is_tail && !has_state;
-        let fixed_shift = match &manifest.emulator {
+        let fixed = match &manifest.emulator {
             EmulatorSpec::Builtin { machine, .. } => Some(machine.shift),
-            EmulatorSpec::Qemu(spec) => {
-                spec.icount.split(',').find_map(|option| option.strip_prefix("shift=")?.parse().ok())
-            }
+            EmulatorSpec::Qemu(spec) => fixed_shift(&spec.icount),
         };
-        let (shift, pace) = match fixed_shift.filter(|shift| *shift < u64::BITS) {
+        let (shift, pace) = match fixed.filter(|shift| *shift < u64::BITS) {
             Some(shift) => (shift, Pace::Fixed),
             None if starts_at_power_on => (AUTO_SHIFT_FIRST, Pace::Adaptive { lead_ns: 0 }),
             None => (0, Pace::Unknown { origin_ns: None }),
@@ -242,4 +240,9 @@ impl GuestClock {
         self.now.ns = self.now.ns.saturating_add(idle_ns);
         self.now.idle_ns = self.now.idle_ns.saturating_add(idle_ns);
     }
+}
+
+/// Returns the `shift` value in the options of `-icount`, or `None` if it is absent or `auto`.
+pub fn fixed_shift(icount: &str) -> Option<u32> {
+    icount.split(',').find_map(|option| option.strip_prefix("shift=")?.parse().ok())
 }

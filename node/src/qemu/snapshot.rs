@@ -13,6 +13,7 @@ use crate::delivery::snapshots;
 use crate::qemu::snapshot::qcow2::{CLUSTER, Cluster, Contents, NewSnapshot, Qcow2};
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
+use heddle_proto::clock::fixed_shift;
 use heddle_proto::qemu::QemuSpec;
 use heddle_proto::{Hash, Position, SnapshotPlace};
 use heddle_qemu::adaptation::Adaptation;
@@ -424,8 +425,8 @@ pub fn restore(
     }
     adaptation.inspect(|adaptation| adaptation.convert(&mut parts.rest));
     if qemu.has(Quirk::RunsTimersWhenLoading) {
-        let shift = saved_state::fixed_shift(&spec.icount);
-        saved_state::hold_timers(&mut parts.rest, shift).context("the snapshot has no clock")?;
+        saved_state::hold_timers(&mut parts.rest, fixed_shift(&spec.icount))
+            .context("the snapshot has no clock")?;
     }
     let ram = (0..root.ram.len()).map(|block| pages(root, block, source)).collect::<Result<Vec<_>>>()?;
     let names: Vec<(String, u64)> = root.ram.iter().map(|(name, bytes, _)| (name.clone(), *bytes)).collect();

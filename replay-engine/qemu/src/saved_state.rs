@@ -56,11 +56,6 @@ fn find(bytes: &[u8], wanted: &[u8]) -> Option<usize> {
     memchr::memmem::find(bytes, wanted)
 }
 
-/// Returns the `shift` value in the options of `-icount`, or `None` if it is absent or `auto`.
-pub fn fixed_shift(icount: &str) -> Option<u32> {
-    icount.split(',').find_map(|option| option.strip_prefix("shift=")?.parse().ok())
-}
-
 /// Returns the guest's time in nanoseconds, from the icount subsection whose fields start at offset `bias`.
 fn virtual_clock(state: &[u8], bias: usize, shift: Option<u32>) -> Result<i64, SavedStateError> {
     let instructions = number(state, bias + 8)?;

@@ -3,8 +3,9 @@
 use crate::files::input_file;
 use crate::qemu::snapshot::qcow2::Qcow2;
 use anyhow::{Context, Result, bail, ensure};
+use heddle_proto::clock::fixed_shift;
 use heddle_qemu::command::{Disk, Plan, PlanMode, Refusals, Refused, StateSource};
-use heddle_qemu::saved_state::{fixed_shift, reset_icount};
+use heddle_qemu::saved_state::reset_icount;
 use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Stdio};
