@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// One thing that a page tells its reader to do.
+/// An instruction in a manual page.
 pub enum Step<'a> {
     /// A command, and the lines of its output that the page shows.
     Run(&'a str, Vec<&'a str>),
@@ -34,7 +34,7 @@ pub fn steps(text: &str) -> Vec<Step<'_>> {
     steps
 }
 
-/// The terminals of a reader who follows a page.
+/// Runs a page's steps, and keeps the exported variables and the running servers between them.
 pub struct Terminals {
     home: PathBuf,
     settings: String,
