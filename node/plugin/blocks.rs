@@ -26,7 +26,7 @@ use heddle_observe::cursor::Cursor;
 use heddle_observe::hits::{Kind, RawHit};
 use heddle_observe::instructions::{Exit, InstructionSet};
 use heddle_observe::job::{FunctionAt, Goal, Job, NO_FUNCTION, SpanFacts};
-use heddle_observe::probe_messages::Arrival;
+use heddle_observe::probe_messages::{Arrival, Departure};
 use heddle_observe::races::{Continuation, RaceDetector};
 use heddle_observe::summary::CallList;
 use heddle_observe::trap_log::{self, Logged};
@@ -51,7 +51,6 @@ struct ClockReading {
 struct Waiting {
     cursor: Cursor,
     lists_call: bool,
-    arrival: Arrival,
 }
 
 pub struct Blocks {
@@ -61,8 +60,6 @@ pub struct Blocks {
     /// The log offset at the last call of `synchronize`, or `None` if the next block needs such a call in any case.
     log_offset: Option<u64>,
     cursor: Cursor,
-    /// The way in which the running CPU has reached the first instruction of its turn.
-    turn_arrival: Arrival,
     /// The address in the symbol table at which the running CPU's turn has started, or 0 if that is unknown.
     turn_start: u64,
     qemu: Qemu,
@@ -103,11 +100,7 @@ pub struct Blocks {
 impl Waiting {
     /// Returns the position of a CPU that has not run yet.
     fn new(cpu: u8, job: &Job, span: &SpanFacts) -> Waiting {
-        Waiting {
-            cursor: Cursor::new(cpu.into(), span.from == 0),
-            lists_call: job.goal == Goal::Handlers,
-            arrival: Arrival::UNKNOWN,
-        }
+        Waiting { cursor: Cursor::new(cpu.into(), span.from == 0), lists_call: job.goal == Goal::Handlers }
     }
 }
 
@@ -119,17 +112,14 @@ impl Blocks {
         let mut tree = CallTree::new(job.window, job.follows_tasks());
         let earlier = tree.take_over(&job.handover).into_iter();
         let mut waiting =
-            BTreeMap::from_iter(earlier.map(|(cpu, cursor)| {
-                (cpu, Waiting { cursor, lists_call: false, arrival: Arrival::UNKNOWN })
-            }));
-        let Waiting { cursor, lists_call, arrival } =
+            BTreeMap::from_iter(earlier.map(|(cpu, cursor)| (cpu, Waiting { cursor, lists_call: false })));
+        let Waiting { cursor, lists_call } =
             waiting.remove(&span.first_cpu).unwrap_or_else(|| Waiting::new(span.first_cpu, &job, &span));
         Blocks {
             current: Segment::empty(job.handover.pc),
             icount: span.from,
             log_offset: None,
             cursor,
-            turn_arrival: arrival,
             turn_start: job.handover.pc.wrapping_add(job.handover.pc_shift),
             qemu,
             tree,
@@ -193,9 +183,16 @@ impl Blocks {
 
     /// Ends the span, at which the next instruction is at `pc`.
     pub fn finish(&mut self, pc: u64) -> SpanCounts {
+        let is_whole = self.span.to >= self.icount + self.current.sizes.len() as u64;
         self.leave_at(self.span.to, pc, self.span.traps.len());
-        // Count a call that the span's last instruction has made, because the next span cannot see it.
+        // Complete a call or a return that the span's last instruction has made, because the next span cannot see it.
         let (shift, function) = self.locate_next(pc);
+        if self.qemu.internals().is_some() {
+            self.notify_probe(pc, shift, function, false);
+        } else if is_whole && self.cursor.exit != Exit::Trap {
+            // The public API has no registers any more.
+            self.report_departure();
+        }
         if !self.cursor.continues_in(function) {
             self.enter(pc, shift, function);
         }
@@ -233,9 +230,9 @@ impl Blocks {
         let Some(internals) = self.qemu.internals() else { return };
         self.leave_at(internals.paused_icount(), pc, self.traps_of_turn());
         let (shift, function) = self.locate_next(pc);
-        let arrival = self.arrival(pc, function);
+        self.notify_probe(pc, shift, function, false);
         self.arrive(pc, shift, function);
-        self.waiting.insert(running(), Waiting { cursor: self.cursor, lists_call: self.lists_call, arrival });
+        self.waiting.insert(running(), Waiting { cursor: self.cursor, lists_call: self.lists_call });
         self.switches += 1;
     }
 
@@ -245,7 +242,6 @@ impl Blocks {
         let resumed = self.waiting.remove(&cpu).unwrap_or_else(|| Waiting::new(cpu, &self.job, &self.span));
         self.cursor = resumed.cursor;
         self.lists_call = resumed.lists_call;
-        self.turn_arrival = resumed.arrival;
         self.current = self.starts.entry(pc).or_insert_with(|| Segment::empty(pc));
         self.races.iter_mut().for_each(|races| races.run_on(cpu, self.icount));
         let (shift, function) = self.locate_next(pc);
@@ -295,12 +291,7 @@ impl Blocks {
             }
             self.leave(next.pc.get());
         }
-        PROBE.with(|probe| {
-            probe.arrive(next.pc.get(), next.is_inner.get(), || self.arrival(next.pc.get(), next.function));
-            if self.cursor.exit == Exit::Call && matches!(self.job.goal, Goal::Calls(_)) {
-                probe.call(current.end.get());
-            }
-        });
+        self.notify_probe(next.pc.get(), next.shift(), next.function, next.is_inner.get());
         self.arrive(next.pc.get(), next.shift(), next.function);
         if next.is_point.get()
             || (next.can_move && matches!(self.job.goal, Goal::Loads) && self.is_new_load(next))
@@ -316,17 +307,51 @@ impl Blocks {
         self.current = next;
     }
 
-    /// Describes how the CPU has got from the current segment to `pc`. A turn starts with an empty segment.
-    fn arrival(&self, pc: u64, function: u64) -> Arrival {
-        if self.current.sizes.is_empty() {
-            return self.turn_arrival;
+    /// Lets the probe close the calls that return to `pc`, or that a call of `pc` replaces.
+    #[inline(always)]
+    fn notify_probe(&self, pc: u64, shift: u64, function: u64, is_inside_block: bool) {
+        PROBE.with(|probe| {
+            let current = self.current;
+            // A span and a turn start with an empty segment.
+            let is_resumed = self.cursor.exit == Exit::TrapReturn || current.sizes.is_empty();
+            probe.arrive(pc, is_inside_block, || match is_resumed {
+                true => Arrival::Resumption(function),
+                false => {
+                    let is_direct = current.branches_to(pc, self.qemu.instruction_set);
+                    Arrival::of(&self.cursor, function, is_direct, &self.job.goal)
+                }
+            });
+            if !matches!(self.job.goal, Goal::Calls(_)) {
+                return;
+            }
+            if self.cursor.exit == Exit::Call {
+                probe.call(current.end.get());
+            } else if is_resumed && [NO_FUNCTION, pc.wrapping_add(shift)].contains(&function) {
+                probe.resume_call();
+            }
+        });
+    }
+
+    /// Tells the probe about the last instruction of the current segment, whose target it will not see.
+    fn report_departure(&self) {
+        let current = self.current;
+        if current.sizes.is_empty() || !matches!(self.job.goal, Goal::Calls(_)) {
+            return;
         }
-        Arrival::of(
-            &self.cursor,
-            function,
-            self.current.branches_to(pc, self.qemu.instruction_set),
-            &self.job.goal,
-        )
+        PROBE.with(|probe| {
+            let mut report = |departure| probe.interrupt(departure, self.icount);
+            match current.exit {
+                Exit::Call => report(Departure::Call(current.end.get())),
+                Exit::Jump | Exit::Return => {
+                    current
+                        .direct_targets(self.qemu.instruction_set)
+                        .map(Departure::Branch)
+                        .for_each(&mut report);
+                    report(Departure::from_function(current.function, current.exit, &self.job.goal));
+                }
+                _ => {}
+            }
+        });
     }
 
     #[inline(never)]
@@ -512,6 +537,9 @@ impl Blocks {
         let mut continuation = current.continuation(executed.max(0) as usize);
         for (hit, logged) in pending {
             if let Some(hit) = self.trap(hit, logged, next_pc) {
+                if is_whole && self.cursor.exit != Exit::Trap {
+                    self.report_departure();
+                }
                 let is_exception = hit.kind == Kind::Exception;
                 let addresses = current
                     .resumption(executed.max(0) as usize, is_exception, self.qemu.instruction_set)

@@ -6,13 +6,15 @@ use crate::qemu::{Qemu, is_cortex_m_device};
 use crate::registers::Registers;
 use crate::runtime::{self, Pipe};
 use alloc::boxed::Box;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::ffi::CStr;
 use heddle_observe::call_tree::Switch;
 use heddle_observe::hits::{Kind, RawHit, Window, number};
 use heddle_observe::job::SpanFacts;
-use heddle_observe::probe_messages::{Arrival, COMMAND_BYTES, Command, PIECE_BYTES, Reason, Reply, Stop};
+use heddle_observe::probe_messages::{
+    Arrival, COMMAND_BYTES, Command, Departure, PIECE_BYTES, Reason, Reply, Stop,
+};
 
 const FILTER_SLOTS: usize = 4096;
 
@@ -31,6 +33,8 @@ pub struct Probe {
     watches: BTreeMap<(u64, u64), u64>,
     /// The number of watches by the low bits of their address. It is checked before every block.
     filter: Box<[u32; FILTER_SLOTS]>,
+    /// The watched addresses whose calls a trap may have interrupted before the callee's first instruction.
+    interrupted_calls: BTreeSet<u64>,
     /// Whether the CPU is in the middle of a translated block.
     is_inside_block: bool,
     /// The switch of tasks that the node has reported, until the profile takes it.
@@ -50,10 +54,13 @@ pub fn start(qemu: Qemu, window: Window, span: &SpanFacts) -> Result<bool, &'sta
         wants_hits: true,
         watches: BTreeMap::new(),
         filter: Box::new([0; FILTER_SLOTS]),
+        interrupted_calls: BTreeSet::new(),
         is_inside_block: false,
         switch: None,
     };
     probe.stop(Reason::Start, RawHit::new(Kind::Point, 0, 0, 0));
+    // Only the node knows which of these an earlier span has seen interrupted.
+    probe.interrupted_calls.extend(probe.watches.keys().map(|(pc, _)| pc));
     PROBE.set(probe);
     Ok(true)
 }
@@ -94,23 +101,52 @@ impl Probe {
     #[inline(always)]
     pub fn call(&mut self, return_address: u64) {
         if self.filter[slot(return_address)] > 0 {
-            self.check_call(return_address);
+            self.check_call(Reason::Call, return_address);
         }
     }
 
+    /// Reports the last instruction before a trap at `icount`, if it may matter to a watch.
+    pub fn interrupt(&mut self, departure: Departure, icount: u64) {
+        let matters = match departure {
+            Departure::Call(pc) | Departure::Branch(pc) => self.register_at(pc).is_some(),
+            Departure::JumpInCaller(_) | Departure::From(_) => !self.watches.is_empty(),
+        };
+        if !matters {
+            return;
+        }
+        if let Departure::Call(pc) = departure {
+            self.interrupted_calls.insert(pc);
+        }
+        self.stop(Reason::Interruption, departure.into_hit(RawHit::new(Kind::Point, icount, running(), 0)));
+    }
+
+    /// Notes that a trap has ended where a call may lead, and stops if that call may replace a watched one.
     #[inline(never)]
-    fn check_call(&mut self, pc: u64) {
-        let Some((_, &register)) = self.watches.range((pc, 0)..=(pc, u64::MAX)).next() else { return };
+    pub fn resume_call(&mut self) {
+        let mut calls = core::mem::take(&mut self.interrupted_calls);
+        calls.retain(|pc| self.register_at(*pc).is_some());
+        calls.iter().for_each(|pc| self.check_call(Reason::ResumedCall, *pc));
+        self.interrupted_calls = calls;
+    }
+
+    /// Returns the number of the stack pointer, if `pc` is watched.
+    fn register_at(&self, pc: u64) -> Option<u64> {
+        self.watches.range((pc, 0)..=(pc, u64::MAX)).next().map(|(_, register)| *register)
+    }
+
+    #[inline(never)]
+    fn check_call(&mut self, reason: Reason, pc: u64) {
+        let Some(register) = self.register_at(pc) else { return };
         let sp = number(self.registers.read(register), false);
         // On x86, the call has pushed a word.
         if self.watches.range((pc, sp)..=(pc, sp.saturating_add(8))).next().is_some() {
-            self.stop(Reason::Call, RawHit::new(Kind::Point, 0, running(), pc));
+            self.stop(reason, RawHit::new(Kind::Point, 0, running(), pc));
         }
     }
 
     #[inline(never)]
     fn check_return(&mut self, pc: u64, arrival: Arrival) {
-        let Some((_, &register)) = self.watches.range((pc, 0)..=(pc, u64::MAX)).next() else { return };
+        let Some(register) = self.register_at(pc) else { return };
         let sp = number(self.registers.read(register), false);
         if self.watches.remove(&(pc, sp)).is_some() {
             self.filter[slot(pc)] -= 1;

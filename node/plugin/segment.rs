@@ -111,7 +111,13 @@ impl Segment {
 
     /// Returns whether the last instruction is a direct jump, branch or call to `pc`. The segment must not be empty.
     pub fn branches_to(&self, pc: u64, set: InstructionSet) -> bool {
-        set.may_jump_by(&self.last, pc.wrapping_sub(self.address_after(self.sizes.len() - 1)) as i64)
+        self.direct_targets(set).any(|target| target == pc)
+    }
+
+    /// Returns the addresses to which the last instruction may lead directly. The segment must not be empty.
+    pub fn direct_targets(&self, set: InstructionSet) -> impl Iterator<Item = u64> {
+        let last = self.address_after(self.sizes.len() - 1);
+        set.jump_distances(&self.last).map(move |distance| last.wrapping_add_signed(distance))
     }
 
     /// Returns the [addresses](heddle_observe::entries::Resumption) at which the guest may continue if a trap follows the

@@ -6,6 +6,7 @@
 mod address_space;
 mod backtrace;
 pub mod plan;
+mod returns;
 pub mod store;
 pub mod task_log;
 
@@ -16,12 +17,13 @@ use anyhow::{Result, bail};
 use backtrace::AtHit;
 use heddle_observe::call_tree::Switch;
 use heddle_observe::hits::{Kind, RawHit, Window, overlap};
-use heddle_observe::probe_messages::Arrival;
+use heddle_observe::probe_messages::{Arrival, Departure};
 use heddle_proto::query::values::HitValues;
 use heddle_symbols::{
-    Architecture, Expression, Guest, Load, Missing, NoGuest, Process, Register, ReturnPoint, Symbol, Symbols,
+    Architecture, Expression, Guest, Load, Missing, NoGuest, Process, Register, ReturnPoint, Symbols,
 };
 use plan::{Plan, Site};
+use returns::Interruptions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use store::Store;
@@ -40,6 +42,7 @@ pub struct Probe {
     store: Store,
     open: BTreeMap<ReturnPoint, Vec<OpenCall>>,
     open_count: usize,
+    interruptions: Interruptions,
     /// The reasons why conditions could not be evaluated.
     undecided: BTreeSet<Missing>,
     late_writes: Vec<RawHit>,
@@ -89,6 +92,7 @@ impl Probe {
             store,
             open: BTreeMap::new(),
             open_count: 0,
+            interruptions: Interruptions::default(),
             undecided: BTreeSet::new(),
             late_writes: vec![],
             loads,
@@ -211,13 +215,12 @@ impl Probe {
             sp: guest.register(architecture, Register::Dwarf(architecture.stack_pointer()))?,
         };
         let address_space = self.open.contains_key(&point).then(|| AddressSpace::of(guest, architecture))?;
-        let has_returned = self.is_return(arrival);
         for call in self.take_open(point, address_space) {
-            match call.capture.address_space.root == address_space.root || pc >> 63 == 0 {
-                _ if !has_returned => self.close(call, Err(Missing::NoReturn)),
-                _ if arrival.is_doubtful => self.close(call, Err(Missing::Unavailable)),
-                true => self.close(call, Ok(guest)),
-                false => self.close(call, Ok(&mut KernelOnly(guest))),
+            let keeps_memory = call.capture.address_space.root == address_space.root || pc >> 63 == 0;
+            match self.interruptions.check_return(call.hit.icount, pc, arrival, self.symbols()) {
+                Err(missing) => self.close(call, Err(missing)),
+                Ok(()) if keeps_memory => self.close(call, Ok(guest)),
+                Ok(()) => self.close(call, Ok(&mut KernelOnly(guest))),
             }
         }
         self.open.contains_key(&point).then_some(point)
@@ -225,10 +228,20 @@ impl Probe {
 
     /// Closes the calls that would return at `point`, because the CPU makes a new call with that point.
     pub fn abandon(&mut self, point: ReturnPoint, guest: &mut dyn Guest) {
-        let Some(calls) = self.open.get(&point) else { return };
-        let address_space = AddressSpace::of(guest, calls[0].capture.site.architecture);
-        for call in self.take_open(point, address_space) {
-            self.close(call, Err(Missing::NoReturn));
+        self.give_up(point, Missing::NoReturn, guest);
+    }
+
+    /// Notes that a trap has followed an instruction at `icount`, and has hidden its target.
+    pub fn interrupt(&mut self, departure: Departure, icount: u64) {
+        self.interruptions.add(departure, icount, &self.plan.symbols.table);
+    }
+
+    /// Closes the calls that would return at `point`, if the CPU may be resuming a later call with that point.
+    pub fn resume_call(&mut self, point: ReturnPoint, guest: &mut dyn Guest) {
+        let is_older =
+            |call: &OpenCall| self.interruptions.has_since(Departure::Call(point.pc), call.hit.icount);
+        if self.open.get(&point).is_some_and(|calls| calls.iter().any(is_older)) {
+            self.give_up(point, Missing::Unavailable, guest);
         }
     }
 
@@ -271,15 +284,13 @@ impl Probe {
         ))
     }
 
-    /// Returns whether the CPU has reached a return address by returning. After an exception or a `longjmp`, the caller
-    /// may jump there, or the unwinder may resume there.
-    fn is_return(&self, arrival: Arrival) -> bool {
-        let is_unwinder = |function: &Symbol| {
-            ["_Unwind_RaiseException", "_Unwind_Resume"]
-                .iter()
-                .any(|name| function.raw_name.starts_with(name))
-        };
-        !arrival.is_jump && !self.symbols().function_at(arrival.function).is_some_and(is_unwinder)
+    /// Closes the current process's calls that would return at `point`.
+    fn give_up(&mut self, point: ReturnPoint, reason: Missing, guest: &mut dyn Guest) {
+        let Some(calls) = self.open.get(&point) else { return };
+        let address_space = AddressSpace::of(guest, calls[0].capture.site.architecture);
+        for call in self.take_open(point, address_space) {
+            self.close(call, Err(reason));
+        }
     }
 
     /// Removes the calls that return at `point`. Processes can have their stacks at the same address.

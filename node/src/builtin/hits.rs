@@ -40,9 +40,9 @@ pub(super) fn around(return_address: u64) -> Vec<u64> {
 }
 
 /// Returns the length of the instruction at `pc`, if it is mapped.
-pub(super) fn instruction_bytes(machine: &Machine, pc: u64) -> Option<u8> {
+pub(super) fn instruction_bytes(memory: &MemoryView, pc: u64) -> Option<u8> {
     let mut opcode = [0];
-    (machine.peek(pc, &mut opcode) == 1).then_some(if opcode[0] & 3 == 3 { 4 } else { 2 })
+    (memory.read(pc, &mut opcode) == 1).then_some(if opcode[0] & 3 == 3 { 4 } else { 2 })
 }
 
 impl Hart<'_> {
@@ -106,14 +106,16 @@ impl Hits {
         }
     }
 
-    /// Completes the hits whose calls return to the machine's next instruction, or are replaced by it.
-    pub(super) fn arrive(&mut self, machine: &Machine, arrival: Arrival) {
-        let Some(probe) = &mut self.probe else { return };
-        let pc = machine.hart().pc;
-        let hart = &mut Hart { view: machine.view(), number: machine.current_hart() as u8 };
+    /// Completes the hits whose calls return to a hart's next instruction, or are replaced by it.
+    pub(super) fn arrive(&mut self, machine: &Machine, number: usize, arrival: Arrival) {
+        let (Some(probe), Some(hart)) = (&mut self.probe, &mut Hart::new(machine, number as u8)) else {
+            return;
+        };
+        let pc = hart.view.hart().pc;
+        let sp = hart.view.hart().x[2];
         probe.arrive(pc, arrival, hart);
-        if let Some(bytes) = instruction_bytes(machine, pc) {
-            probe.abandon(ReturnPoint { pc: pc.wrapping_add(bytes.into()), sp: machine.hart().x[2] }, hart);
+        if let Some(bytes) = instruction_bytes(&hart.view, pc) {
+            probe.abandon(ReturnPoint { pc: pc.wrapping_add(bytes.into()), sp }, hart);
         }
     }
 

@@ -173,7 +173,7 @@ impl Observer for PointFinder {
     }
 
     fn breakpoint(&mut self, machine: &Machine) -> Vec<u64> {
-        self.hits.arrive(machine, Arrival::UNKNOWN);
+        self.hits.arrive(machine, machine.current_hart(), Arrival::UNKNOWN);
         let hit = hit_at(machine, Kind::Point);
         let shift = self.shifts.get(&self.job.programs, machine, hit.cpu.into(), hit.pc);
         self.job

@@ -93,8 +93,9 @@ impl Profiler {
     /// Ends the span, and returns its counts without the guest's time.
     pub(super) fn finish(&mut self, machine: &Machine) -> SpanCounts {
         for number in 0..self.harts.len() {
-            // Count a call that the hart's last instruction has made, because the next span cannot see it.
+            // Complete a call or a return that the hart's last instruction has made, because the next span cannot see it.
             if self.harts[number].0.end().is_some() {
+                self.arrive(machine, number);
                 self.enter_next(machine, number);
             }
         }
@@ -120,21 +121,24 @@ impl Profiler {
         self.hits.push(machine, call??)
     }
 
-    /// Describes how the running hart has reached its next instruction.
-    fn arrival(&mut self, machine: &Machine) -> Arrival {
-        let (number, pc) = (machine.current_hart(), machine.hart().pc);
+    /// Tells the probe how a hart has reached its next instruction.
+    fn arrive(&mut self, machine: &Machine, number: usize) {
+        let Some(view) = machine.hart_view(number).filter(|_| self.hits.probe.is_some()) else { return };
+        let pc = view.hart().pc;
         let (cursor, end) = self.harts[number];
-        // A hart has no last block at the start of a span.
-        if end == 0 || cursor.exit != Exit::Jump {
-            return Arrival { function: cursor.function, ..Arrival::UNKNOWN };
+        // A hart has no last block at the start of a span. The previous span has completed its return.
+        if end == 0 {
+            return self.hits.arrive(machine, number, Arrival::UNKNOWN);
         }
         let branches = |length: usize| {
             let (start, bytes) = (end.wrapping_sub(length as u64), &mut [0; 4][..length]);
-            machine.peek(start, bytes) == length
+            view.read(start, bytes) == length
                 && InstructionSet::Riscv64.may_jump_by(bytes, pc.wrapping_sub(start) as i64)
         };
+        let is_direct = cursor.exit == Exit::Jump && (branches(2) || branches(4));
         let code = pc.wrapping_add(self.shifts.get(&self.job.programs, machine, number, pc));
-        Arrival::of(&cursor, self.job.function_at(code).function, branches(2) || branches(4), &self.job.goal)
+        let arrival = Arrival::of(&cursor, self.job.function_at(code).function, is_direct, &self.job.goal);
+        self.hits.arrive(machine, number, arrival);
     }
 
     /// Like [`Profiler::enter_next`] for the running hart. A call enters a program only once Linux has mapped its page.
@@ -265,7 +269,7 @@ fn slot(code: u64) -> usize {
 fn split(machine: &Machine, block: &ExecutedBlock, boundary: u64) -> Option<[ExecutedBlock; 2]> {
     let mut first = ExecutedBlock { pc: block.pc, ..ExecutedBlock::default() };
     while first.pc + u64::from(first.bytes) < boundary {
-        first.bytes += u16::from(instruction_bytes(machine, first.pc + u64::from(first.bytes))?);
+        first.bytes += u16::from(instruction_bytes(&machine.view(), first.pc + u64::from(first.bytes))?);
         first.instructions += 1;
     }
     let rest = ExecutedBlock {
@@ -287,8 +291,7 @@ impl Observer for Profiler {
     }
 
     fn breakpoint(&mut self, machine: &Machine) -> Vec<u64> {
-        let arrival = self.arrival(machine);
-        self.hits.arrive(machine, arrival);
+        self.arrive(machine, machine.current_hart());
         self.enter_mapped(machine).map(around).unwrap_or_default()
     }
 
@@ -319,8 +322,11 @@ impl Observer for Profiler {
     }
 
     fn trap(&mut self, machine: &Machine, trap: Trap) {
-        // A span that ends before an interrupt completes the last call or return, so any other span must do the same.
         let is_interrupt = trap.cause >> 63 != 0;
+        if is_interrupt {
+            self.arrive(machine, machine.current_hart());
+        }
+        // A span that ends before an interrupt completes the last call or return, so any other span must do the same.
         if self.job.is_profiled && is_interrupt {
             self.enter_mapped(machine);
         }

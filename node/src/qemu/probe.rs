@@ -5,7 +5,7 @@ pub(super) mod link;
 use super::stopped::{Stopped, Target};
 use anyhow::{Context, Result};
 use heddle_inspect::probe::Probe;
-use heddle_observe::probe_messages::{Arrival, Command, Reason, Reply, Stop};
+use heddle_observe::probe_messages::{Arrival, Command, Departure, Reason, Reply, Stop};
 use heddle_proto::Manifest;
 use heddle_symbols::ReturnPoint;
 use link::Link;
@@ -39,13 +39,14 @@ pub(super) fn serve(link: &Link, mut probe: Probe, manifest: &Manifest) -> Resul
                 awaited.extend(probe.add(hit, capture));
             }
             Reason::Return => awaited.extend(probe.arrive(hit.pc, Arrival::from_hit(&hit), guest)),
-            Reason::Call => {
-                if let Some(point) =
-                    probe.architecture_at(hit.pc).and_then(|code| ReturnPoint::of_call(guest, code))
-                {
-                    probe.abandon(point, guest);
+            Reason::Call | Reason::ResumedCall => {
+                match probe.architecture_at(hit.pc).and_then(|code| ReturnPoint::of_call(guest, code)) {
+                    Some(point) if reason == Reason::Call => probe.abandon(point, guest),
+                    Some(point) => probe.resume_call(point, guest),
+                    None => {}
                 }
             }
+            Reason::Interruption => probe.interrupt(Departure::from_hit(&hit), hit.icount),
         }
         let switch = probe.take_switch().map(Command::Switch);
         let watch = |ReturnPoint { pc, sp }| {

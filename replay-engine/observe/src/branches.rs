@@ -4,20 +4,26 @@ use crate::hits::number;
 use crate::instructions::InstructionSet;
 
 impl InstructionSet {
-    /// Returns whether the instruction in `bytes` leads directly to this distance from its own start. On Arm,
-    /// any of the three instruction sets may match.
+    /// Returns whether the instruction in `bytes` leads directly to this distance from its own start.
     pub fn may_jump_by(self, bytes: &[u8], distance: i64) -> bool {
+        self.jump_distances(bytes).any(|other| other == distance)
+    }
+
+    /// Returns the distance from the start of the instruction in `bytes` to its target, if it has a direct one. On Arm,
+    /// each of the three instruction sets may give one.
+    pub fn jump_distances(self, bytes: &[u8]) -> impl Iterator<Item = i64> + use<> {
         let bits = number(&bytes[..bytes.len().min(4)], false) as u32;
-        let wanted = Some(distance);
-        match (self, bytes.len()) {
-            (InstructionSet::X86, _) => x86(bytes) == wanted,
-            (InstructionSet::Arm, 2) => thumb(bits) == wanted,
-            (InstructionSet::Arm, _) => [a64(bits), a32(bits), wide_thumb(bits)].contains(&wanted),
+        let only = |distance| [distance, None, None];
+        let distances = match (self, bytes.len()) {
+            (InstructionSet::X86, _) => only(x86(bytes)),
+            (InstructionSet::Arm, 2) => only(thumb(bits)),
+            (InstructionSet::Arm, _) => [a64(bits), a32(bits), wide_thumb(bits)],
             // c.jal has the fields of c.j.
-            (InstructionSet::Riscv32, 2) if bits & 0xe003 == 0x2001 => riscv(bits | 0x8000) == wanted,
-            (InstructionSet::Riscv32 | InstructionSet::Riscv64, _) => riscv(bits) == wanted,
-            (InstructionSet::Other, _) => false,
-        }
+            (InstructionSet::Riscv32, 2) if bits & 0xe003 == 0x2001 => only(riscv(bits | 0x8000)),
+            (InstructionSet::Riscv32 | InstructionSet::Riscv64, _) => only(riscv(bits)),
+            (InstructionSet::Other, _) => only(None),
+        };
+        distances.into_iter().flatten()
     }
 }
 

@@ -32,50 +32,112 @@ pub enum Reason {
     Return,
     /// The CPU has made a call whose return address, and probably whose stack pointer, is watched.
     Call,
+    /// Like [`Reason::Call`], but a trap has come in between, so the CPU may continue an earlier call instead.
+    ResumedCall,
+    /// A trap has hidden where the CPU was going. The hit carries the [`Departure`].
+    Interruption,
 }
 
 /// The way in which a CPU has reached a return address.
 #[derive(Clone, Copy, Debug)]
-pub struct Arrival {
-    /// Whether the last instruction was certainly not a return. Not every return is recognized as one.
-    pub is_jump: bool,
-    /// Whether it was an indirect jump within the caller, which may be a return after a tail call.
-    pub is_doubtful: bool,
-    /// The function of that instruction, or [`NO_FUNCTION`].
-    pub function: u64,
+pub enum Arrival {
+    /// A direct jump or branch.
+    Branch,
+    /// An indirect jump within the caller, which may be a return after a tail call.
+    JumpInCaller,
+    /// Any other instruction of this function. Not every return is recognized as one.
+    From(u64),
+    /// The end of a trap, or the start of a span. The return address is in this function.
+    Resumption(u64),
+}
+
+/// The last instruction before a trap. QEMU shows neither its target nor its stack pointer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Departure {
+    /// A call with this return address.
+    Call(u64),
+    /// A direct jump or branch to this address, which need not have been taken.
+    Branch(u64),
+    /// An instruction of this function that may lead to [`Arrival::JumpInCaller`].
+    JumpInCaller(u64),
+    /// Any other instruction of this function.
+    From(u64),
 }
 
 impl Arrival {
     /// The arrival from code that was not observed.
-    pub const UNKNOWN: Arrival = Arrival { is_jump: false, is_doubtful: false, function: NO_FUNCTION };
+    pub const UNKNOWN: Arrival = Arrival::From(NO_FUNCTION);
 
     /// Describes the arrival in `function` of a cursor that has left a block, and has not entered the next one.
     /// `is_direct` is set if that block ends with a direct branch to the return address.
     pub fn of(cursor: &Cursor, function: u64, is_direct: bool, goal: &Goal) -> Arrival {
-        // Only a search for calls moves the cursor.
-        let Goal::Calls(callees) = goal else { return Arrival::UNKNOWN };
-        let stays_in_caller =
-            cursor.function == function && function != NO_FUNCTION && !callees.contains(&function);
-        Arrival {
-            is_jump: cursor.exit == Exit::Jump && is_direct,
-            is_doubtful: cursor.exit == Exit::Jump && stays_in_caller,
-            function: cursor.function,
+        match cursor.exit {
+            // Only a search for calls moves the cursor.
+            _ if !matches!(goal, Goal::Calls(_)) => Arrival::UNKNOWN,
+            Exit::TrapReturn => Arrival::Resumption(function),
+            Exit::Jump if is_direct => Arrival::Branch,
+            Exit::Jump if cursor.function == function && is_caller(function, goal) => Arrival::JumpInCaller,
+            _ => Arrival::From(cursor.function),
         }
     }
 
     /// Stores the arrival in the hit of a [`Reason::Return`].
     pub fn into_hit(self, hit: RawHit) -> RawHit {
-        RawHit {
-            address: self.function,
-            related: u64::from(self.is_jump) | u64::from(self.is_doubtful) << 1,
-            ..hit
-        }
+        let (related, address) = match self {
+            Arrival::Branch => (0, 0),
+            Arrival::JumpInCaller => (1, 0),
+            Arrival::From(function) => (2, function),
+            Arrival::Resumption(function) => (3, function),
+        };
+        RawHit { address, related, ..hit }
     }
 
     /// Reverses [`Arrival::into_hit`].
     pub fn from_hit(hit: &RawHit) -> Arrival {
-        Arrival { is_jump: hit.related & 1 != 0, is_doubtful: hit.related & 2 != 0, function: hit.address }
+        match hit.related {
+            0 => Arrival::Branch,
+            1 => Arrival::JumpInCaller,
+            2 => Arrival::From(hit.address),
+            _ => Arrival::Resumption(hit.address),
+        }
     }
+}
+
+impl Departure {
+    /// Describes an instruction of `function` whose target is not known.
+    pub fn from_function(function: u64, exit: Exit, goal: &Goal) -> Departure {
+        if exit == Exit::Jump && is_caller(function, goal) {
+            Departure::JumpInCaller(function)
+        } else {
+            Departure::From(function)
+        }
+    }
+
+    /// Stores the departure in the hit of a [`Reason::Interruption`].
+    pub fn into_hit(self, hit: RawHit) -> RawHit {
+        let (related, address) = match self {
+            Departure::Call(address) => (0, address),
+            Departure::Branch(address) => (1, address),
+            Departure::JumpInCaller(function) => (2, function),
+            Departure::From(function) => (3, function),
+        };
+        RawHit { address, related, ..hit }
+    }
+
+    /// Reverses [`Departure::into_hit`].
+    pub fn from_hit(hit: &RawHit) -> Departure {
+        match hit.related {
+            0 => Departure::Call(hit.address),
+            1 => Departure::Branch(hit.address),
+            2 => Departure::JumpInCaller(hit.address),
+            _ => Departure::From(hit.address),
+        }
+    }
+}
+
+/// Returns whether a function is known, and is not a wanted one. A recursive function may return with an indirect jump.
+fn is_caller(function: u64, goal: &Goal) -> bool {
+    function != NO_FUNCTION && matches!(goal, Goal::Calls(callees) if !callees.contains(&function))
 }
 
 /// The plugin's first message at a stop.
@@ -131,8 +193,8 @@ impl Stop {
         let words = to_words(bytes);
         let (&[reason, register_bytes], rest) = words.split_first_chunk()?;
         let (hit, registers) = rest.split_first_chunk()?;
-        let reason = *[Reason::Start, Reason::Hit, Reason::EarlyHit, Reason::Return, Reason::Call]
-            .get(reason as usize)?;
+        use Reason::{Call, EarlyHit, Hit, Interruption, ResumedCall, Return, Start};
+        let reason = *[Start, Hit, EarlyHit, Return, Call, ResumedCall, Interruption].get(reason as usize)?;
         Some(Stop { reason, hit: RawHit::from_words(*hit)?, register_bytes, registers: registers.to_vec() })
     }
 }
