@@ -278,10 +278,8 @@ impl Probe {
         }
         let note =
             |missing| format!("some hits are left out, because a value in their condition is {missing}");
-        Ok((
-            self.store,
-            self.undecided.into_iter().filter(|missing| *missing != Missing::NoReturn).map(note).collect(),
-        ))
+        let undecided = self.undecided.into_iter().filter(|missing| *missing != Missing::NoReturn);
+        Ok((self.store, undecided.map(note).chain(self.plan.value_notes.take()).collect()))
     }
 
     /// Closes the current process's calls that would return at `point`.

@@ -6,7 +6,7 @@
 //! strings  names, each ending in a zero byte
 //! ```
 
-use crate::types::{DEPTH_MAX, Field, Layout, Namespace, Signature, Style, Type};
+use crate::types::{DEPTH_MAX, EnumRules, Field, Layout, Namespace, Signature, Style, Type};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -218,7 +218,7 @@ impl Btf {
             (ENUM | ENUM64, _) => {
                 *budget = budget.saturating_sub(record.enumerators().count());
                 let names = record.enumerators().map(|(name, value)| (self.name(name), value));
-                Type::integer(bytes, record.has_flag, Style::Enum(names.collect()))
+                Type::integer(bytes, record.has_flag, Style::Enum(names.collect(), EnumRules::IntNames))
             }
             (TYPEDEF..=RESTRICT | TYPE_TAG | VARIABLE, _) => {
                 self.convert(record.size_or_type, depth + 1, budget)

@@ -1,17 +1,21 @@
 //! Evaluates expressions of C, C++ and Rust in a paused guest. An expression is checked when it is parsed, has no side
 //! effects and no loops, and can only fail for lack of a value.
 
+mod enumerations;
 mod format;
+mod notes;
 pub(crate) mod parse;
 mod rust;
 mod tokens;
 mod typing;
 
+pub use notes::Notes;
 pub use tokens::split_list;
 
 use crate::types::{PointerKind, Style, Type};
 use crate::value::{Guest, Location, Missing, NoGuest, Value};
 use std::cmp::Ordering;
+use std::sync::Arc;
 
 /// The reason why an expression is invalid.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -65,6 +69,10 @@ pub(crate) enum Operator {
         count: Option<u64>,
     },
     Convert,
+    /// Like `Convert`, but undefined if it would change the number.
+    Promote,
+    /// The first of two readings of one text. If the second has another value, the note is added.
+    Readings(Notes, Arc<str>),
     /// The `!` of Rust, which inverts the bits of an integer.
     Complement,
     /// Reads a string from the first operand, whose length the second one gives or limits.
@@ -155,6 +163,7 @@ impl Expression {
             ));
         }
         match self.evaluate(&mut NoGuest).ok()? {
+            _ if matches!(self.operator, Operator::Readings(..)) => None,
             Value::Memory(address) => Some((address, self.ty.bytes())),
             Value::Bytes(_) => None,
         }
@@ -185,6 +194,16 @@ impl Expression {
 
     fn float(&self, guest: &mut dyn Guest) -> Result<f64, Missing> {
         self.evaluate(guest)?.float(&self.ty, guest)
+    }
+
+    /// Evaluates the expression, and drops the bytes of a number that its type does not have.
+    fn comparable(&self, guest: &mut dyn Guest) -> Result<Value, Missing> {
+        match self.evaluate(guest)? {
+            value @ Value::Bytes(_) if self.ty.is_scalar() => {
+                value.integer(&self.ty, guest).map(Value::of_integer)
+            }
+            value => Ok(value),
+        }
     }
 
     /// Returns the start of an array, or the start and the length of a slice.
@@ -222,6 +241,22 @@ impl Expression {
                     return Err(Missing::Undefined);
                 }
                 first.skip(bytes.wrapping_mul(index as u64))
+            }
+            Operator::Promote => {
+                let number = left().integer(guest)?;
+                let value = Value::of_integer(number);
+                (value.integer(&self.ty, guest)? == number).then_some(value).ok_or(Missing::Undefined)?
+            }
+            Operator::Readings(ref notes, ref note) => {
+                match [left(), right()].map(|one| one.comparable(guest)) {
+                    [Err(Missing::Undefined), second @ Ok(_)] => second?,
+                    [first, second] => {
+                        if first != second {
+                            notes.add(note.to_string());
+                        }
+                        first?
+                    }
+                }
             }
             Operator::Complement => Value::of_integer(!left().integer(guest)?),
             Operator::Convert => match (&left().ty, &self.ty) {

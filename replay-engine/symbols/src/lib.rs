@@ -34,7 +34,7 @@ pub use architecture::Architecture;
 pub use convention::ReturnPoint;
 pub use core_file::{CoreCpu, CoreHeader};
 pub use elf_file::{ElfError, ElfFile, FILE_BYTES_MAX};
-pub use expression::{Expression, ExpressionError, split_list};
+pub use expression::{Expression, ExpressionError, Notes, split_list};
 pub use kallsyms::{Kallsyms, PhysicalMemory};
 pub use memory_areas::Area;
 pub use paging::{PageTable, Translation};

@@ -17,7 +17,7 @@ use crate::dwarf::Entry;
 use crate::dwarf::lines::own_blocks;
 use crate::dwarf::locations::CodePoint;
 use crate::expression::parse::{Names, parse};
-use crate::expression::{Expression, ExpressionError, Operator, invalid};
+use crate::expression::{Expression, ExpressionError, Notes, Operator, invalid};
 use crate::types::{Namespace, Signature, Style, Type};
 use crate::value::{Location, Missing, Value, fixed};
 use std::sync::Arc;
@@ -254,7 +254,11 @@ impl<'a> Scope<'a> {
             }
             if !self.is_c() && !name.contains(':') {
                 let value = unit.similar(name)?.map_or_else(|| self.globals.value(name), Ok)?;
-                self.globals.note_guess(name, &value);
+                if !matches!(value.ty, Type::Function) {
+                    self.notes().add(format!(
+                        "{name} is not declared around this code, so it means the only {name} elsewhere; qualify it to be sure"
+                    ));
+                }
                 return Ok(value);
             }
             if let Some(value) = unit.similar(name)? {
@@ -311,6 +315,9 @@ impl Names for Scope<'_> {
 
     fn value(&self, name: &str) -> Result {
         let local = self.locals.iter().rfind(|(local, _)| local == name).map(|(_, value)| value.clone());
+        if let Some(unit) = self.unit.as_ref().filter(|_| local.is_none()) {
+            unit.check_bases(name, self.globals)?;
+        }
         let found =
             if name == "this" { self.member(name).or(local) } else { local.or_else(|| self.member(name)) };
         if let Some(value) = found {
@@ -350,7 +357,13 @@ impl Names for Scope<'_> {
     }
 
     fn find_type(&self, namespace: Namespace, name: &str) -> Option<Type> {
-        let own = self.unit.as_ref().and_then(|unit| unit.find_type(namespace, name));
+        // The parser then takes the name for a value, and reports the error.
+        self.unit.iter().try_for_each(|unit| unit.check_bases(name, self.globals)).ok()?;
+        let own = self.unit.as_ref().and_then(|unit| unit.find_type(namespace, name, self.globals));
         own.or_else(|| self.globals.find_type(namespace, name))
+    }
+
+    fn notes(&self) -> &Notes {
+        self.globals.notes()
     }
 }

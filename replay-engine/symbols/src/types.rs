@@ -57,7 +57,20 @@ pub(crate) enum Style {
     Hex,
     Char,
     Bool,
-    Enum(Arc<[(String, i128)]>),
+    Enum(Arc<[(String, i128)]>, EnumRules),
+    /// A decimal number that consists of Rust's literals, and has not yet taken the type of another operand.
+    Literal,
+}
+
+/// The types that an enumeration and its names have as operands.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum EnumRules {
+    /// A value has the underlying type, and a name is an `int` if it fits, as in C.
+    IntNames,
+    /// Both have the underlying type.
+    Underlying,
+    /// Both are signed, unless the source names the unsigned underlying type. C++'s debug information does not show that.
+    SignedOrUnderlying,
 }
 
 /// A structure. Its layout is read on first use, because structures point to each other.
@@ -227,7 +240,7 @@ impl Type {
 
     /// Returns the value of one of an enumeration's names.
     pub fn enumerator(&self, name: &str) -> Option<i128> {
-        let Type::Integer { style: Style::Enum(names), .. } = self else { return None };
+        let Type::Integer { style: Style::Enum(names, _), .. } = self else { return None };
         names.iter().find(|(other, _)| other == name).map(|(_, value)| *value)
     }
 

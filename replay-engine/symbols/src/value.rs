@@ -81,7 +81,7 @@ impl fmt::Display for Missing {
 }
 
 /// A value without its type.
-#[derive(Clone)]
+#[derive(Clone, PartialEq)]
 pub(crate) enum Value {
     /// The value is at this address, and has not been read.
     Memory(u64),

@@ -4,12 +4,16 @@ extern "C" void on_tick(void) {}
 extern "C" void on_fault(void) {}
 
 int deep = 0, own = 0, count = 1, level = 2, LIMIT = 3, SIZE = 4;
-long long results[64];
+long long results[80];
 enum class Light : unsigned char { Idle = 7, Busy = 200 };
 enum Colour { Red = 5, Green } colour = Red;
 enum Flags : unsigned { None } flags = Flags(0x80000001);
 enum Wide { Low = 1, High = 0x80000000 };
+enum Size : unsigned long long { Small = 1 };
+typedef unsigned Word;
+enum Code : Word { Ok = 1 };
 typedef long long Unit;
+Unit total;
 int &alias = count;
 
 namespace other {
@@ -52,6 +56,19 @@ template <class T, int SIZE> struct Holder : virtual Base {
     __attribute__((noipa)) int limit() { return LIMIT + later; }
 };
 
+// The compiler omits this enumeration, because nothing uses it.
+enum { alias };
+
+template <class T> struct Store {
+    typedef T Unit;
+    int count = 44, stored = 45;
+    union { int level = 46; };
+    Unit unit = 0;
+};
+template <class T> struct Cache : Store<T> {
+    __attribute__((noipa)) int lookup() { return count + level + sizeof(Unit); }
+};
+
 int imported() {
     using other::level;
     return level; // @imported
@@ -64,6 +81,7 @@ __attribute__((noipa)) void Socket::check(const int &n, Point &point, int *&curs
     Unit unit = 0;
     [](int level) { return count + level; }(90);
     Holder<other::Light, 17>().limit();
+    Cache<char>().lookup();
     long long *next = results;
     EXPRESSIONS
     __asm__ volatile("nop" : : "r"(this), "r"(&n), "r"(&point), "r"(&cursor), "r"(&moved), "r"(&hidden) : "memory"); // @stored

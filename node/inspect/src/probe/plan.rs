@@ -6,7 +6,9 @@ use heddle_observe::hits::RawHit;
 use heddle_observe::job::Goal;
 use heddle_proto::query::values::ValueRequest;
 use heddle_proto::question::Subject;
-use heddle_symbols::{Architecture, Expression, ExpressionError, Globals, Missing, Scope, Tasks, split_list};
+use heddle_symbols::{
+    Architecture, Expression, ExpressionError, Globals, Missing, Notes, Scope, Tasks, split_list,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -32,6 +34,8 @@ pub struct Plan {
     pub needs_loads: bool,
     /// The limits of the answer that the user should know about.
     pub notes: Vec<String>,
+    /// The notes that evaluating the expressions adds.
+    pub(super) value_notes: Notes,
 }
 
 /// The expressions at one instruction.
@@ -127,7 +131,7 @@ impl Plan {
         if request.print.is_none() {
             drafts.iter_mut().for_each(|draft| draft.site.values = draft.scope.default_values());
         }
-        notes.extend(globals.notes());
+        notes.extend(globals.notes().take());
         let variable = match goal {
             Goal::Accesses(filter) if is_variable => Some((filter.address, filter.bytes)),
             _ => None,
@@ -148,6 +152,7 @@ impl Plan {
             has_calls: matches!(goal, Goal::Calls(_)) || matches!(subject, Subject::Syscalls(_)),
             has_backtraces: request.backtrace,
             notes,
+            value_notes: globals.notes().clone(),
         })
     }
 

@@ -17,6 +17,18 @@ pub(crate) struct Enclosing {
     pub prefix: Option<String>,
     /// Whether the names belong to a class, so that they mean the same in every unit.
     pub is_class: bool,
+    pub dependence: Dependence,
+}
+
+/// Whether a scope is a base class that depends on the arguments of a template. C++ does not look into such a base for
+/// an unqualified name, and the debug information does not mark it.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) enum Dependence {
+    #[default]
+    None,
+    /// The scope is a base of a template, but its name shows no connection to the arguments.
+    Possible,
+    Likely,
 }
 
 /// The meaning that a scope's own entries give to a name.
@@ -139,22 +151,41 @@ fn rust_prefixes(function: &Entry) -> Vec<String> {
 
 /// Adds a class and its bases.
 fn add_class(scopes: &mut Vec<Enclosing>, class: Entry) {
-    let mut classes = vec![class];
-    while let Some(class) = classes.pop().filter(|_| scopes.len() < SCOPES_MAX) {
+    let around = std::iter::successors(Some(class.clone()), |inner| inner.declaration().parent());
+    let names = around.take(SCOPES_MAX).filter(|entry| entry.tag() != gimli::DW_TAG_compile_unit);
+    let arguments =
+        String::from_iter(names.filter_map(|entry| Some(entry.name()?.split_once('<')?.1.to_string())));
+    let dependence_of = |base: &Entry| {
+        let name = base.inner_prefix();
+        let is_argument =
+            |word: &str| arguments.split(|c: char| !c.is_alphanumeric() && c != '_').any(|one| one == word);
+        match arguments.is_empty() {
+            true => Dependence::None,
+            false if name.contains('<') || base.name().is_some_and(|name| is_argument(&name)) => {
+                Dependence::Likely
+            }
+            false => Dependence::Possible,
+        }
+    };
+    let mut classes = vec![(class, None)];
+    while let Some((class, dependence)) = classes.pop().filter(|_| scopes.len() < SCOPES_MAX) {
         // A unit may only declare a class, even if it has some of its methods.
         let class = class.is_declaration().then(|| class.definition()).flatten().unwrap_or(class);
         let bases = class.children().filter(|child| child.tag() == gimli::DW_TAG_inheritance);
         // A typedef may name the base.
         let class_of = |base: Entry| {
-            std::iter::successors(Some(base), |one| one.follow(gimli::DW_AT_type))
+            let base = std::iter::successors(Some(base), |one| one.follow(gimli::DW_AT_type))
                 .take(ORIGINS_MAX)
-                .find(Entry::is_class)
+                .find(Entry::is_class)?;
+            let dependence = dependence.unwrap_or_else(|| dependence_of(&base));
+            Some((base, Some(dependence)))
         };
         classes.extend(bases.filter_map(class_of).take(SCOPES_MAX));
         scopes.push(Enclosing {
             prefix: class.name().map(|_| class.inner_prefix()),
             entry: Some(class),
             is_class: true,
+            dependence: dependence.unwrap_or_default(),
         });
     }
 }

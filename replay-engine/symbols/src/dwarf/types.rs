@@ -2,7 +2,9 @@
 
 use super::Entry;
 use super::names::Fit;
-use crate::types::{DEPTH_MAX, Field, Layout, Namespace, PointerKind, Style, Type, names_rust_reference};
+use crate::types::{
+    DEPTH_MAX, EnumRules, Field, Layout, Namespace, PointerKind, Style, Type, names_rust_reference,
+};
 use gimli::{DwAte, Operation};
 
 /// The maximum number of fields or enumerators that are read for one type.
@@ -70,7 +72,8 @@ impl Entry {
                 let names = Vec::from_iter(self.children().take(ITEMS_MAX).filter_map(item));
                 let is_signed =
                     self.inner_type(depth).is_signed() || names.iter().any(|(_, value)| *value < 0);
-                let ty = Type::integer(bytes, is_signed, Style::Enum(names.into()));
+                let rules = self.enum_rules(bytes, is_signed, &names);
+                let ty = Type::integer(bytes, is_signed, Style::Enum(names.into(), rules));
                 self.info.enumerations.lock().insert(self.offset(), ty.clone());
                 ty
             }
@@ -83,6 +86,25 @@ impl Entry {
             }
             gimli::DW_TAG_subroutine_type => Type::Function,
             _ => Type::Unknown,
+        }
+    }
+
+    fn enum_rules(&self, bytes: u64, is_signed: bool, names: &[(String, i128)]) -> EnumRules {
+        let fits = |bits: u32| names.iter().all(|(_, value)| *value < 1 << bits);
+        // A compiler that chooses the underlying type takes neither a typedef nor a larger type than it needs.
+        let is_named = match self.follow(gimli::DW_AT_type) {
+            Some(underlying) if underlying.tag() != gimli::DW_TAG_base_type => true,
+            Some(underlying) if bytes == 4 => {
+                !matches!(underlying.name().as_deref(), Some("int" | "unsigned int"))
+            }
+            _ => bytes == 8 && !is_signed && fits(32),
+        };
+        match bytes {
+            _ if is_named || self.is_scope() => EnumRules::Underlying,
+            _ if !self.is_cxx() => EnumRules::IntNames,
+            4 if !is_signed && fits(31) => EnumRules::SignedOrUnderlying,
+            8 if !is_signed && fits(63) => EnumRules::SignedOrUnderlying,
+            _ => EnumRules::Underlying,
         }
     }
 
@@ -132,8 +154,26 @@ impl Entry {
             bytes: self.number(gimli::DW_AT_byte_size)? as u64,
             fields,
             hiding: self.children().take(ITEMS_MAX).filter_map(hiding).collect(),
-            is_aligned: self.raw.has_attr(gimli::DW_AT_alignment),
+            is_aligned: self.has_alignment()
+                || self.children().take(ITEMS_MAX).any(|child| child.has_alignment()),
         })
+    }
+
+    /// Returns whether an entry, or a typedef that names its type, has an explicit alignment.
+    fn has_alignment(&self) -> bool {
+        let is_alias = |entry: &Entry| {
+            matches!(
+                entry.tag(),
+                gimli::DW_TAG_typedef
+                    | gimli::DW_TAG_const_type
+                    | gimli::DW_TAG_volatile_type
+                    | gimli::DW_TAG_array_type
+            )
+        };
+        let aliases = std::iter::successors(Some(self.clone()), |entry| {
+            entry.follow(gimli::DW_AT_type).filter(is_alias)
+        });
+        aliases.take(DEPTH_MAX as usize).any(|entry| entry.raw.has_attr(gimli::DW_AT_alignment))
     }
 
     /// Returns the position of a member. That of a virtual base class is not fixed.

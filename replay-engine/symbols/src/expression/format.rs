@@ -120,7 +120,7 @@ fn integer(number: i128, bits: u64, is_signed: bool, style: &Style) -> String {
         Style::Hex => format!("{:#x}", truncate(number, bits, false)),
         Style::Bool if matches!(number, 0 | 1) => (number == 1).to_string(),
         Style::Char if bits == 8 => format!("{number} '{}'", (number as u8).escape_ascii()),
-        Style::Enum(names) if let Some((name, _)) = names.iter().find(is_equal) => name.clone(),
+        Style::Enum(names, _) if let Some((name, _)) = names.iter().find(is_equal) => name.clone(),
         _ if is_signed => number.to_string(),
         _ => (number as u128).to_string(),
     }

@@ -1,7 +1,7 @@
 //! Parses an expression by recursive descent, and resolves its names on the way.
 
 use super::tokens::{self, is_name, next_token};
-use super::{Expression, ExpressionError, Operator, invalid, rust};
+use super::{Expression, ExpressionError, Notes, Operator, enumerations, invalid, rust};
 use crate::architecture::Architecture;
 use crate::types::{Namespace, Style, Type};
 use crate::value::Value;
@@ -24,6 +24,7 @@ pub(crate) trait Names {
     /// Returns whether the code is neither C++ nor Rust.
     fn is_c(&self) -> bool;
     fn find_type(&self, namespace: Namespace, name: &str) -> Option<Type>;
+    fn notes(&self) -> &Notes;
 }
 
 struct Parser<'a> {
@@ -32,6 +33,9 @@ struct Parser<'a> {
     /// The size of a pointer.
     word: u64,
     is_rust: bool,
+    /// Whether to take the [doubtful enumerations](enumerations) for signed, and whether one has been an operand.
+    are_enums_signed: bool,
+    has_doubtful_enum: bool,
 }
 
 pub(crate) fn parse(text: &str, names: &dyn Names) -> Result {
@@ -42,7 +46,11 @@ pub(crate) fn parse(text: &str, names: &dyn Names) -> Result {
     parser.is_rust = names.is_rust(&Vec::from_iter(used.map(|[_, name]| *name)));
     let expression = parser.binary(0)?;
     parser.expect("")?;
-    Ok(expression)
+    if !parser.has_doubtful_enum {
+        return Ok(expression);
+    }
+    let unsigned = Parser { rest: text, are_enums_signed: false, ..parser }.binary(0);
+    Ok(enumerations::join(text, expression, unsigned, names.notes()))
 }
 
 /// Parses the name of a type, such as `const char *`.
@@ -60,7 +68,14 @@ impl<'a> Parser<'a> {
         if std::iter::from_fn(|| next_token(&mut rest)).map(parts).sum::<usize>() > TOKENS_MAX {
             return invalid(format!("an expression can have at most {TOKENS_MAX} tokens"));
         }
-        Ok(Parser { rest: text, names, word: names.architecture().word_bytes(), is_rust: false })
+        Ok(Parser {
+            rest: text,
+            names,
+            word: names.architecture().word_bytes(),
+            is_rust: false,
+            are_enums_signed: true,
+            has_doubtful_enum: false,
+        })
     }
 
     /// Returns the next token, which is empty at the end.
@@ -117,37 +132,18 @@ impl<'a> Parser<'a> {
             left = match operator {
                 "&&" | "||" => left.truth(self.word)?.binary(operator, right.truth(self.word)?, self.word)?,
                 _ if self.is_rust => rust::binary(left.operand(), operator, right.operand(), self.word)?,
-                _ => {
-                    let types = [left.ty.clone(), right.ty.clone()];
-                    self.promoted(left, &types[1]).binary(
-                        operator,
-                        self.promoted(right, &types[0]),
-                        self.word,
-                    )?
-                }
+                _ => self.promoted(left).binary(operator, self.promoted(right), self.word)?,
             };
         }
         Ok(left)
     }
 
-    /// Makes an enumeration of C++ signed if `int` holds its names. The result has 64 bits, because the debug information
-    /// does not show whether the source gives the enumeration an unsigned type.
-    fn promoted(&self, value: Expression, other: &Type) -> Expression {
-        let is_small = |ty: &Type| matches!(ty, Type::Integer { bytes: 4, style: Style::Enum(names), .. } if names.iter().all(|(_, value)| i32::try_from(*value).is_ok()));
-        let stays_signed = other.is_signed() || is_small(other) || other.bytes() < Some(4);
-        match &value.ty {
-            _ if self.names.is_c() => value,
-            ty if is_small(ty) && !ty.is_signed() && stays_signed => {
-                value.convert(Type::integer(8, true, Style::Decimal))
-            }
-            // Unlike in C, an enumerator has the type of its enumeration.
-            ty @ Type::Integer { bytes: 4, style: Style::Enum(names), .. }
-                if !is_small(ty) && names.iter().all(|(_, value)| u32::try_from(*value).is_ok()) =>
-            {
-                value.convert(Type::integer(4, false, Style::Decimal))
-            }
-            _ => value,
+    fn promoted(&mut self, operand: Expression) -> Expression {
+        if !self.are_enums_signed || !enumerations::may_be_signed(&operand) {
+            return operand;
         }
+        self.has_doubtful_enum = true;
+        enumerations::to_signed(operand)
     }
 
     fn unary(&mut self) -> Result {
@@ -178,8 +174,11 @@ impl<'a> Parser<'a> {
             }
             "*" => operand.dereference(self.word),
             "&" => Ok(operand.address(self.word)),
-            "-" => self.promoted(operand, &Type::INT).binary("*", int(-1), self.word),
-            "~" => self.promoted(operand, &Type::INT).binary("^", int(-1), self.word),
+            "-" => match operand.operand() {
+                operand if self.is_rust && rust::is_signed(&operand) => Ok(rust::negate(operand)),
+                operand => self.promoted(operand).binary("*", int(-1), self.word),
+            },
+            "~" => self.promoted(operand).binary("^", int(-1), self.word),
             _ => match operand.operand() {
                 operand if self.is_rust && rust::has_bits(&operand) => {
                     Ok(Expression::new(operand.ty.clone(), Operator::Complement, [operand]))

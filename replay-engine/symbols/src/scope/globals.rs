@@ -4,14 +4,14 @@ use crate::architecture::Architecture;
 use crate::dwarf::Entry;
 use crate::dwarf::names::{Ambiguous, Fit};
 use crate::elf_file::ElfFile;
-use crate::expression::{Expression, ExpressionError};
+use crate::expression::{Expression, ExpressionError, Notes};
 use crate::symbol::{Symbol, SymbolKind};
 use crate::table::Symbols;
 use crate::tasks::Tasks;
-use crate::types::{Namespace, PointerKind, Signature, Style, Type};
+use crate::types::{EnumRules, Namespace, PointerKind, Signature, Style, Type};
 use crate::value::{Missing, Value};
 use std::cell::{OnceCell, RefCell};
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 type Result = std::result::Result<Expression, ExpressionError>;
@@ -23,7 +23,7 @@ pub struct Globals<'a> {
     known: RefCell<HashMap<String, Result>>,
     /// The names in the symbol table, by qualified name.
     raw_names: RefCell<HashMap<String, Option<Box<str>>>>,
-    notes: RefCell<BTreeSet<String>>,
+    notes: Notes,
     pub(super) tasks: OnceCell<Option<Arc<Tasks>>>,
 }
 
@@ -38,7 +38,7 @@ impl<'a> Globals<'a> {
             architecture,
             known: RefCell::default(),
             raw_names: RefCell::default(),
-            notes: RefCell::default(),
+            notes: Notes::default(),
             tasks: OnceCell::new(),
         }
     }
@@ -48,20 +48,9 @@ impl<'a> Globals<'a> {
         self.known.borrow().values().flatten().filter_map(|value| Some(value.fixed_range()?.0)).collect()
     }
 
-    /// Returns a note on each name whose meaning is not certain.
-    pub fn notes(&self) -> Vec<String> {
-        self.notes.borrow().iter().cloned().collect()
-    }
-
-    pub(super) fn note(&self, text: String) {
-        self.notes.borrow_mut().insert(text);
-    }
-
-    /// Notes that a name was not found in its scopes, unless it is a function or has a global symbol.
-    pub(super) fn note_guess(&self, name: &str, value: &Expression) {
-        if !matches!(value.ty, Type::Function) && self.symbols.named(name).next().is_none() {
-            self.note(format!("{name} is not declared around this code, so it means the only {name} elsewhere; qualify it to be sure"));
-        }
+    /// Returns the notes on the expressions that have been parsed with these names.
+    pub fn notes(&self) -> &Notes {
+        &self.notes
     }
 
     pub(super) fn value(&self, name: &str) -> Result {
@@ -229,9 +218,12 @@ pub(super) fn ambiguous(name: &str, Ambiguous(choices): Ambiguous) -> Expression
 /// Returns the constant with this name in an enumeration.
 pub(super) fn enumerator(ty: Type, name: &str) -> Option<Expression> {
     let value = ty.enumerator(name.rsplit("::").next()?)?;
-    // In C, an enumerator is an `int`, even if its enumeration is unsigned.
     let ty = match ty {
-        Type::Integer { style, .. } if i32::try_from(value).is_ok() => Type::integer(4, true, style),
+        Type::Integer { style: style @ Style::Enum(_, EnumRules::IntNames), .. }
+            if i32::try_from(value).is_ok() =>
+        {
+            Type::integer(4, true, style)
+        }
         other => other,
     };
     Some(Expression::constant(ty, Value::of_integer(value)))

@@ -2,7 +2,7 @@
 
 use super::globals::{Globals, ambiguous, enumerator};
 use crate::dwarf::Entry;
-use crate::dwarf::enclosing::{Declared, Enclosing};
+use crate::dwarf::enclosing::{Declared, Dependence, Enclosing};
 use crate::dwarf::locations::CodePoint;
 use crate::dwarf::names::{Fit, Index};
 use crate::elf_file::ElfFile;
@@ -38,41 +38,50 @@ impl<'a> Unit<'a> {
         if let Some(name) = name.strip_prefix("::") {
             return self.qualified(name, globals);
         }
-        let mut lacks_class = false;
-        for scope in scopes {
-            let mut found = match scope.declares(name) {
-                Some(Declared::Value(variable)) => Some(self.variable(&variable)),
-                Some(Declared::Enumerator(enumeration)) => enumerator(enumeration.to_type(), name),
-                Some(Declared::Unusable(reason)) => return invalid(format!("{name} {reason}")),
-                None => None,
-            };
-            if let (None, Some(prefix)) = (&found, &scope.prefix) {
-                let name = format!("{prefix}{name}");
-                found = self.qualified(&name, globals)?;
-                if found.is_none() && scope.is_class {
-                    found = self.value(self.file.entries.index(), &name, Fit::Whole)?;
-                }
-            }
-            if found.is_some() {
-                if lacks_class && !name.contains(':') {
-                    globals.note(format!(
-                        "the debug information lacks the members of a class here, which may hide {name}"
-                    ));
-                }
-                return Ok(found);
-            }
-            if let Some(Type::Struct(class)) =
-                scope.entry.as_ref().filter(|_| scope.is_class).map(Entry::to_type)
-            {
-                lacks_class |= class.layout.is_none();
-                if class.layout.iter().flat_map(|layout| &layout.hiding).any(|member| member == name) {
-                    return invalid(format!(
-                        "the debug information has no value for the static member {name}"
-                    ));
-                }
+        for (index, scope) in scopes.iter().enumerate() {
+            if let Some(value) = self.declared_in(scope, name, globals)? {
+                self.note_outer(index, name, globals);
+                return Ok(Some(value));
             }
         }
         self.value(self.index(), name, Fit::Whole)
+    }
+
+    /// Fails if a name is both in an outer scope and in a base class that the compiler has probably not searched.
+    pub fn check_bases(&self, name: &str, globals: &Globals) -> std::result::Result<(), ExpressionError> {
+        let has_name = |scope: &Enclosing| {
+            // The members of an anonymous union are not among the entries of their class.
+            let base = scope.entry.as_ref().filter(|_| scope.dependence != Dependence::None);
+            base.is_some_and(|base| base.to_type().fields().iter().any(|field| field.name == name))
+                || !matches!(self.declared_in(scope, name, globals), Ok(None))
+                || [Namespace::Typedef, Namespace::Tag]
+                    .iter()
+                    .any(|kind| scope.declares_type(*kind, name).is_some())
+        };
+        let is_searched = |scope: &&Enclosing| scope.dependence == Dependence::None;
+        if name.contains(':') || self.scopes().iter().all(|scope| is_searched(&scope)) {
+            return Ok(());
+        }
+        let mut owners = self.scopes().iter().filter(|scope| has_name(scope));
+        let Some(base) = owners.next().filter(|scope| !is_searched(scope)) else { return Ok(()) };
+        let outer = owners.find(is_searched).map(|outer| outer.prefix.as_deref().unwrap_or_default());
+        let reason = |meaning: &str| {
+            format!(
+                "{name} is a member of a base class, but means {meaning} if that base depends on a template's arguments"
+            )
+        };
+        match (outer.map(|prefix| reason(&format!("::{prefix}{name}"))), base.dependence) {
+            (Some(reason), Dependence::Likely) => {
+                return invalid(format!(
+                    "{reason}; write that name, or the member with `this->` or its class"
+                ));
+            }
+            (Some(reason), _) => globals.notes().add(reason),
+            // The debug information may omit the outer name.
+            (None, Dependence::Likely) => globals.notes().add(reason("any outer name")),
+            (None, _) => {}
+        }
+        Ok(())
     }
 
     /// Looks up a name in any namespace or class of the unit. Rust may have imported it from another unit instead.
@@ -80,8 +89,11 @@ impl<'a> Unit<'a> {
         if self.root.is_rust() { Ok(None) } else { self.value(self.index(), name, Fit::End) }
     }
 
-    pub fn find_type(&self, namespace: Namespace, name: &str) -> Option<Type> {
-        let visible = self.scopes().iter().find_map(|scope| scope.declares_type(namespace, name));
+    pub fn find_type(&self, namespace: Namespace, name: &str, globals: &Globals) -> Option<Type> {
+        let mut scopes = self.scopes().iter().enumerate();
+        let visible = scopes.find_map(|(index, scope)| {
+            scope.declares_type(namespace, name).inspect(|_| self.note_outer(index, name, globals))
+        });
         Some(
             visible
                 .or_else(|| self.index().find(&self.file.entries, namespace, name, Fit::End).ok()?)?
@@ -91,6 +103,43 @@ impl<'a> Unit<'a> {
 
     pub fn variable(&self, variable: &Entry) -> Expression {
         Expression::variable(variable.value_type(), variable.location(&self.point))
+    }
+
+    /// Looks up a name in one scope.
+    fn declared_in(&self, scope: &Enclosing, name: &str, globals: &Globals) -> Result {
+        let mut found = match scope.declares(name) {
+            Some(Declared::Value(variable)) => Some(self.variable(&variable)),
+            Some(Declared::Enumerator(enumeration)) => enumerator(enumeration.to_type(), name),
+            Some(Declared::Unusable(reason)) => return invalid(format!("{name} {reason}")),
+            None => None,
+        };
+        if let (None, Some(prefix)) = (&found, &scope.prefix) {
+            let name = format!("{prefix}{name}");
+            found = self.qualified(&name, globals)?;
+            if found.is_none() && scope.is_class {
+                found = self.value(self.file.entries.index(), &name, Fit::Whole)?;
+            }
+        }
+        if found.is_none()
+            && let Some(Type::Struct(class)) =
+                scope.entry.as_ref().filter(|_| scope.is_class).map(Entry::to_type)
+            && class.layout.iter().flat_map(|layout| &layout.hiding).any(|member| member == name)
+        {
+            return invalid(format!("the debug information has no value for the static member {name}"));
+        }
+        Ok(found)
+    }
+
+    /// Says what a name means, if it is in the scope with this index and an inner class or namespace may hide it. Compilers
+    /// omit unused constants and types, and Rust's omits every `const` and `use`.
+    fn note_outer(&self, index: usize, name: &str, globals: &Globals) {
+        let (inner, [owner, ..]) = self.scopes().split_at(index) else { return };
+        let Some(prefix) = owner.prefix.as_ref().filter(|_| !name.contains(':')) else { return };
+        if inner.iter().any(|scope| scope.prefix.is_some()) {
+            globals.notes().add(format!(
+                "{name} means ::{prefix}{name}, unless a name that the debug information omits hides it"
+            ));
+        }
     }
 
     fn qualified(&self, name: &str, globals: &Globals) -> Result {

@@ -35,7 +35,8 @@ fn expressions_agree_with_the_cxx_compiler() {
         "n n==5 n>100 n+1 -n sizeof(n) point.y sizeof(point) *cursor cursor[1] cursor!=nullptr &linked==&::level linked \
          count ::count other::count net::count level other::level hidden LIMIT Base::LIMIT ::LIMIT SIZE ::SIZE own later \
          sockets Socket::sockets Open Mode::Shut net::Socket::Shut Green Colour::Red Light::Busy other::Light::Idle \
-         light==Light::Busy moved==Light::Idle vector.items[1] colour-6 ~colour Low-2 sizeof(Point) flags>1 flags deep sizeof(Unit)"
+         light==Light::Busy moved==Light::Idle vector.items[1] colour-6 ~colour Low-2 sizeof(Point) flags>1 flags deep sizeof(Unit) \
+         Small-2<5 Small<<40 Ok-2 Red-6+0u flags-1 cursor[Green-5] 1ll<<40&~Red"
             .split(' '),
     );
     let stores = String::from_iter(expressions.iter().map(|text| format!("*next++ = (long long)({text}); ")));
@@ -84,7 +85,31 @@ fn expressions_agree_with_the_cxx_compiler() {
         assert_eq!(["count", "SIZE+0"].map(|text| evaluate(&lambda, text, &entry)), ["50", "80"]);
         assert!(lambda.default_values().iter().any(|(name, _)| name == "level"));
         assert_refused(&lambda, &[("next", "has not captured")]);
-        assert!(matches!(&globals.notes()[..], [only] if only.starts_with("only_here is not declared")));
+        let template = Scope::of_call(&globals, symbols.find_functions("lookup").unwrap()[0]);
+        assert_refused(
+            &template,
+            &[
+                ("count", "means ::net::count if that base depends"),
+                ("level", "means ::level if"),
+                ("sizeof(Unit)", "means ::Unit if"),
+            ],
+        );
+        for (scope, text, note) in [
+            (&scope, "only_here", "only_here is not declared"),
+            (&scope, "alias", "alias means ::alias, unless"),
+            (&scope, "::colour - 6", "`::colour - 6` takes its enumeration for signed"),
+            (&scope, "::colour - 5 + own + ::Ok", ""),
+            (&scope, "::flags - 1", ""),
+            (&scope, "(unsigned)::colour - 6", ""),
+            (&method, "LIMIT", "LIMIT is a member of a base class, but means ::LIMIT if"),
+            (&template, "stored", "stored is a member of a base class, but means any outer name if"),
+            (&template, "this->count + ::net::count", ""),
+        ] {
+            globals.notes().take();
+            evaluate(scope, text, &entry);
+            let notes = globals.notes().take();
+            assert!(notes.iter().any(|one| one.starts_with(note)) != note.is_empty(), "{text}: {notes:?}");
+        }
         assert!(globals.is_reference(&symbols.find_variable("alias").unwrap()[0]));
         let anywhere = Scope::anywhere(&globals);
         assert_eq!(
@@ -99,7 +124,8 @@ fn expressions_agree_with_the_rust_compiler() {
     let expressions = Vec::from_iter(
         "v[1];v[v.len() - 1];s.len();*r;r + 1;r == same;a[2];a.len();p.y;t.0;t.1.0;t.1.1 & 1 << 40 != 0;!byte;byte << 1;\
          byte & !0x10 == 0xe0;!(byte & 0x30);FLAGS & 1 == 0;FLAGS == !0;!FLAGS;010 + 1_000;!(*r < 0);(byte > 1) & (*r > 1);\
-         COUNT;crate::COUNT;Light::Idle"
+         COUNT;crate::COUNT;Light::Idle;byte + byte;byte + 0x20 < byte;t.0 - 10;byte * 3 / 2;v[2] * 0x1000;-(v[2] << 12);\
+         FLAGS - (1 << t.0);!0 >> 4 & byte;byte == 0x78 << 1;byte == 0xf8 << 1;v[0] + -32768;-r"
             .split(';'),
     );
     let Some(guest) = Guest::new(X86_64) else { return };
@@ -123,15 +149,27 @@ fn expressions_agree_with_the_rust_compiler() {
     let [entry, stored] = save(&guest, function, "slices.rs", expressions.len());
     let scope = Scope::of_line(&globals, stored.pc, "slices.rs", line_of("slices.rs", "@stored") as u32);
     assert_stored(&scope, &expressions, &stored);
-    for (text, expected) in
-        [("v[3]", "<undefined>"), ("a[-1]", "<undefined>"), ("light == Light::Busy", "1"), ("p->x", "1")]
-    {
+    for (text, expected) in [
+        ("v[3]", "<undefined>"),
+        ("byte << 8", "<undefined>"),
+        ("byte + 256", "496"),
+        ("a[-1]", "<undefined>"),
+        ("light == Light::Busy", "1"),
+        ("p->x", "1"),
+    ] {
         assert_eq!(evaluate(&scope, text, &stored), expected, "{text}");
     }
     assert_refused(
         &scope,
         &[("p == p", "cannot compare the targets"), ("v.first()", "cannot call first"), ("s[0]", "[]")],
     );
+    let notes = globals.notes().take();
+    assert!(
+        notes.iter().any(|note| note.starts_with("COUNT means ::slices::net::COUNT, unless")),
+        "{notes:?}"
+    );
+    assert_eq!(evaluate(&scope, "::slices::net::COUNT + ::FLAGS", &stored), "56");
+    assert_eq!(globals.notes().take(), [""; 0]);
     assert_eq!(scope.parse_condition("!byte").unwrap().is_true(&mut &stored), Ok(false));
 
     let scope = Scope::of_call(&globals, function);
