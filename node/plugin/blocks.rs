@@ -340,16 +340,14 @@ impl Blocks {
         }
         PROBE.with(|probe| {
             let mut report = |departure| probe.interrupt(departure, self.icount);
-            match current.exit {
-                Exit::Call => report(Departure::Call(current.end.get())),
-                Exit::Jump | Exit::Return => {
-                    current
-                        .direct_targets(self.qemu.instruction_set)
-                        .map(Departure::Branch)
-                        .for_each(&mut report);
-                    report(Departure::from_function(current.function, current.exit, &self.job.goal));
-                }
-                _ => {}
+            // The instruction before a watched address is a call, even if it is not recognized as one.
+            report(Departure::Call(current.end.get()));
+            if matches!(current.exit, Exit::Jump | Exit::Return) {
+                current
+                    .direct_targets(self.qemu.instruction_set)
+                    .map(Departure::Branch)
+                    .for_each(&mut report);
+                report(Departure::from_function(current.function, current.exit, &self.job.goal));
             }
         });
     }

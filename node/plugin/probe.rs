@@ -160,7 +160,7 @@ impl Probe {
         let is_stale = self.is_inside_block
             && !self.registers.are_exact_inside_blocks
             && matches!(hit.kind, Kind::Call | Kind::Point);
-        if reason != Reason::Start && !is_stale {
+        if !matches!(reason, Reason::Start | Reason::Interruption) && !is_stale {
             stop.register_bytes = self.registers.read(0).len() as u64;
             let count = match stop.register_bytes {
                 0 => 0,

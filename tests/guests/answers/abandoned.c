@@ -1,4 +1,5 @@
-// Leaves every other call of `job` with a jump, under a timer that interrupts every instruction sooner or later.
+// Leaves every other one of CALLS calls of `job` with a jump. Unless DELAY is 0, a timer with about that period
+// interrupts every instruction sooner or later.
 
 #define KEEP __attribute__((noipa))
 
@@ -6,14 +7,15 @@ void *target[5];
 volatile int caught, turn;
 unsigned random = 1;
 
-// The next interrupt comes a few dozen instructions after the handler.
 void on_tick(void) {
     acknowledge_timer();
     random = random * 1103515245 + 12345;
+    unsigned delay = DELAY + (random >> 16) % (DELAY + 1);
 #ifdef __riscv
-    REGISTER(0x2004000) = REGISTER(0x200bff8) + DELAY + (random >> 16) % DELAY;
+    REGISTER(0x2004000) = REGISTER(0x200bff8) + delay;
 #elif defined(__arm__)
-    REGISTER(0xe000e014) = DELAY + (random >> 16) % DELAY;
+    REGISTER(0xe000e014) = delay;
+    REGISTER(0xe000e018) = 0;
 #endif
 }
 void on_fault(void) {}
@@ -29,7 +31,7 @@ int (*volatile table[])(int) = {job, other};
 KEEP void ignore(int n) {
     if (__builtin_setjmp(target)) caught++;
     else job(n);
-    turn++;
+    turn++; // @passed
 }
 
 // The caller repeats the call, perhaps with another function.
@@ -41,8 +43,18 @@ KEEP void pass(int index, int n) {
     turn += table[index](n);
 }
 
+// Runs IDLE instructions more than a fixed number.
+static void idle(void) {
+#if defined(__riscv) && defined(IDLE)
+    static volatile unsigned rounds = IDLE / 2 + 1;
+    unsigned left = rounds;
+    __asm__ volatile("1: addi %0, %0, -1; bnez %0, 1b; .rept %1; nop; .endr" : "+r"(left) : "i"(IDLE % 2));
+#endif
+}
+
 void run(void) {
-    if (DELAY > 1) start_timer();
+    idle();
+    if (DELAY) start_timer(), on_tick();
     for (int n = 0; n < CALLS; n += 4) {
         ignore(n);
         ignore(n + 1);
@@ -50,5 +62,6 @@ void run(void) {
         pass(0, n + 3);
         if (n & 4) pass(1, 0);
     }
+    idle();
     finish();
 }

@@ -1,5 +1,6 @@
 //! Checks debugging answers against a second way to get each of them, on every architecture and both emulators.
 
+mod abandoned;
 mod builds;
 mod cached;
 mod calls;

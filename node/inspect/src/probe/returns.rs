@@ -8,6 +8,15 @@ use heddle_observe::probe_messages::{Arrival, Departure};
 use heddle_symbols::{Missing, Symbols};
 use std::collections::BTreeMap;
 
+/// The starts of the names of libgcc's functions that jump to an exception's handler. LLVM's have `jumpto` in theirs.
+const UNWINDERS: [&str; 5] = [
+    "_Unwind_RaiseException",
+    "_Unwind_Resume",
+    "_Unwind_ForcedUnwind",
+    "restore_core_regs",
+    "__restore_core_regs",
+];
+
 /// The instructions that traps have followed. There is at most one entry for each function and return address.
 #[derive(Clone, Default)]
 pub(super) struct Interruptions {
@@ -63,6 +72,8 @@ impl Interruptions {
 
 fn is_unwinder(function: u64, symbols: &Symbols) -> bool {
     symbols.function_at(function).is_some_and(|function| {
-        ["_Unwind_RaiseException", "_Unwind_Resume"].iter().any(|name| function.raw_name.starts_with(name))
+        let name = &function.raw_name;
+        UNWINDERS.iter().any(|start| name.starts_with(start))
+            || (name.contains("libunwind") && name.contains("jumpto"))
     })
 }

@@ -1,7 +1,7 @@
 //! Compares the answers of QEMU builds without modules with those of the distribution's build.
 
 use super::{Board, CORTEX_M, Guest, X86_64, sources};
-use heddle_tests::{CommandOutput, qemu_copy, qemu_path, root, run};
+use heddle_tests::{CommandOutput, only_if_full, qemu_copy, qemu_path, root, run};
 use serde_json::Value;
 use std::path::PathBuf;
 use tempfile::TempDir;
@@ -111,6 +111,28 @@ fn builds_of_qemu_10_without_modules_give_the_same_answers() {
         assert_eq!(comparable(&limited), comparable(&expected), "{question}");
         let has_loss = ["calls", "writes", "profile"].iter().any(|kind| question.contains(kind));
         assert_eq!(limited.err.matches("--enable-modules").count(), usize::from(has_loss), "{}", limited.err);
+    }
+}
+
+#[test]
+fn abandoned_call_has_no_result_in_short_spans() {
+    only_if_full!();
+    let Some(guest) = Guest::new(CORTEX_M) else { return };
+    guest.build_kernel(&format!("{} -DCALLS=1000 -DDELAY=30", sources("abandoned.c")));
+    let installed = Build::new(root().join("target/qemu10/qemu-system-arm"));
+    let stripped = Build::new(qemu_copy::stripped(&installed.program, guest.dir.path().join("stripped")));
+    installed.record(&guest, "--name guest");
+    let indexed = installed.heddle(&guest, "index guest --snapshots 150 -o json").expect(0).json();
+    assert!(indexed["snapshots"].as_array().unwrap().len() > 100, "{indexed}");
+    for build in [installed, stripped] {
+        let hits = comparable(&build.ask(&guest, "query guest calls job --limit 2000"));
+        let results = Vec::from_iter(hits.iter().map(|hit| hit["values"]["retval"].as_u64()));
+        let wrong = (0..)
+            .zip(&results)
+            .find(|(n, result)| result.is_some_and(|result| n % 2 == 1 || result != 100 + n));
+        assert_eq!((results.len(), wrong), (1000, None));
+        // Without symbols, a call at the very end of a span has no values.
+        assert!(results.iter().flatten().count() > 480, "{results:?}");
     }
 }
 

@@ -4,9 +4,8 @@ use super::{
     AARCH64, BUILTIN, Board, CORTEX_M, Guest, RISCV32, WITH_FLOATS, X86_64, functions, line_of, sources,
 };
 use crate::queries::number;
-use heddle_tests::{is_full, seed};
+use heddle_tests::seed;
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
 
 const ROUNDS: usize = 60;
 const PRINTED: &str = "mixed,twice,delta,wide,dev->level,dev->halves[1],(int)dev->state,dev-devices,random";
@@ -46,7 +45,7 @@ fn marked_line() -> String {
     format!("values.c:{}", line_of("values.c", "@mixed"))
 }
 
-fn column(hits: &[Value], name: &str) -> Vec<Value> {
+pub fn column(hits: &[Value], name: &str) -> Vec<Value> {
     hits.iter()
         .map(|hit| hit["values"].get(name).unwrap_or_else(|| panic!("{hit} lacks {name}")).clone())
         .collect()
@@ -155,51 +154,6 @@ fn handlers_and_abandoned_calls_get_no_other_result() {
         assert_eq!(column(&guest.hits("calls job"), "retval"), [json!("<no return>"), json!(101)]);
         assert_eq!(column(&guest.hits("calls job --first --spans 1"), "retval"), ["<no return>"]);
         assert_eq!(column(&guest.hits("calls stub --last"), "retval"), ["<unavailable>"]);
-    }
-}
-
-/// Records `abandoned.c`, whose timer has a period of about `delay` ticks, or is off if that is 1.
-fn record_abandoned(board: Board, calls: usize, delay: u32) -> Option<Guest> {
-    let guest = Guest::new(board)?;
-    guest.record(&format!("{} -DCALLS={calls} -DDELAY={delay}", sources("abandoned.c")));
-    Some(guest)
-}
-
-/// Checks the results of the calls that return, and lists those of the others.
-fn abandoned_results(hits: &[Value], calls: usize) -> BTreeSet<String> {
-    let results = column(hits, "retval");
-    let (pairs, _) = results.as_chunks();
-    assert_eq!(results.len(), calls);
-    for (index, [returned, _]) in pairs.iter().enumerate() {
-        assert_eq!(*returned, 100 + 2 * index);
-    }
-    pairs.iter().map(|[_, left]| left.to_string().replace('"', "")).collect()
-}
-
-#[test]
-fn call_that_is_left_by_a_jump_has_no_result_wherever_a_span_ends() {
-    const CALLS: usize = 400;
-    for (board, snapshots) in
-        [(BUILTIN, 200), (RISCV32, 0), (CORTEX_M, if is_full() { 200 } else { 0 }), (X86_64, 0)]
-    {
-        let Some(guest) = record_abandoned(board, CALLS, 1) else { continue };
-        if snapshots > 0 {
-            guest.heddle(&format!("index guest --snapshots {snapshots}")).expect(0);
-        }
-        let results = abandoned_results(&guest.hits("calls job --limit 1000"), CALLS);
-        assert_eq!(Vec::from_iter(results), ["<no return>"], "{}", board.qemu);
-    }
-}
-
-#[test]
-fn call_that_is_left_by_a_jump_has_no_result_wherever_a_trap_comes() {
-    const CALLS: usize = 2000;
-    for (board, delay) in [(BUILTIN, 10), (RISCV32, 10), (CORTEX_M, 30)] {
-        let Some(guest) = record_abandoned(board, CALLS, delay) else { continue };
-        let results = abandoned_results(&guest.hits("calls job"), CALLS);
-        // Only QEMU hides the target of the instruction before a trap.
-        let expected = &["<no return>", "<unavailable>"][..1 + usize::from(!board.qemu.is_empty())];
-        assert_eq!(Vec::from_iter(results), expected, "{}", board.qemu);
     }
 }
 
