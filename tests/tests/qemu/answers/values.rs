@@ -193,6 +193,14 @@ fn floating_point_registers_are_read_on_each_architecture() {
 }
 
 #[test]
+fn json_has_every_digit_of_a_double() {
+    let source = "double third = 100.16666666666667; void run(void) { *(volatile char *)&third; finish(); }";
+    let Some(guest) = Guest::running(BUILTIN, source) else { return };
+    let output = guest.heddle("query guest calls run --print third -o json").expect(0).out;
+    assert!(output.contains(":100.16666666666667}"), "{output}");
+}
+
+#[test]
 fn device_registers_are_not_read() {
     for (board, device) in [(BUILTIN, 0x1000_0000), (CORTEX_M, 0x4000_4000)] {
         let Some(guest) = Guest::running(board, "void run(void) { finish(); }") else { continue };

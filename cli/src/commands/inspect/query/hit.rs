@@ -183,7 +183,8 @@ fn json_value(text: &str) -> Value {
         Ok(Value::Number(number))
             if number.as_f64().is_some_and(|number| number.abs() < (1u64 << 53) as f64) =>
         {
-            Value::Number(number)
+            // serde_json may be off by one in the last place of a fraction.
+            text.parse::<f64>().ok().filter(|_| number.is_f64()).map_or(Value::Number(number), Value::from)
         }
         Ok(plain @ (Value::String(_) | Value::Bool(_))) => plain,
         _ => unquoted.unwrap_or(text).into(),
