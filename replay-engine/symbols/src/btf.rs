@@ -234,6 +234,7 @@ impl Btf {
         // With the flag, the top byte of an offset is the width of a bit field.
         let field = |&[name, ty, offset]: &[u32; 3]| Field {
             name: self.name(name),
+            is_base: false,
             offset_bits: if record.has_flag { offset & 0xff_ffff } else { offset }.into(),
             bits: Some(u64::from(offset >> 24)).filter(|bits| record.has_flag && *bits > 0),
             ty: self.convert(ty, 0, budget),

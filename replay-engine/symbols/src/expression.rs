@@ -71,8 +71,8 @@ pub(crate) enum Operator {
     Convert,
     /// Like `Convert`, but undefined if it would change the number.
     Promote,
-    /// The first of two readings of one text. If the second has another value, the note is added.
-    Readings(Notes, Arc<str>),
+    /// One of two [readings](enumerations) of a text.
+    Readings(Arc<enumerations::Doubt>),
     /// The `!` of Rust, which inverts the bits of an integer.
     Complement,
     /// Reads a string from the first operand, whose length the second one gives or limits.
@@ -247,16 +247,8 @@ impl Expression {
                 let value = Value::of_integer(number);
                 (value.integer(&self.ty, guest)? == number).then_some(value).ok_or(Missing::Undefined)?
             }
-            Operator::Readings(ref notes, ref note) => {
-                match [left(), right()].map(|one| one.comparable(guest)) {
-                    [Err(Missing::Undefined), second @ Ok(_)] => second?,
-                    [first, second] => {
-                        if first != second {
-                            notes.add(note.to_string());
-                        }
-                        first?
-                    }
-                }
+            Operator::Readings(ref doubt) => {
+                doubt.choose(left().comparable(guest), right().comparable(guest))?
             }
             Operator::Complement => Value::of_integer(!left().integer(guest)?),
             Operator::Convert => match (&left().ty, &self.ty) {

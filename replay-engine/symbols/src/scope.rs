@@ -14,6 +14,7 @@ pub use linux::Syscall;
 use crate::architecture::Architecture;
 use crate::convention::{Assignment, Convention, ResultLocation};
 use crate::dwarf::Entry;
+use crate::dwarf::enclosing::Line;
 use crate::dwarf::lines::own_blocks;
 use crate::dwarf::locations::CodePoint;
 use crate::expression::parse::{Names, parse};
@@ -36,6 +37,8 @@ pub struct Scope<'a> {
     convention: Convention,
     /// The parameters in their order, followed by the variables from the outermost block to the innermost.
     locals: Vec<(String, Expression)>,
+    /// The indices of the locals that are declared after the line. They have a place already, but hide no other name.
+    later: Vec<usize>,
     call: Option<Call>,
     unit: Option<Unit<'a>>,
     is_syscall: bool,
@@ -54,7 +57,15 @@ impl<'a> Scope<'a> {
     /// Returns the scope that has only global names.
     pub fn anywhere(globals: &'a Globals<'a>) -> Scope<'a> {
         let convention = Convention { architecture: globals.architecture, float_bytes: 0, is_c: true };
-        Scope { globals, convention, locals: vec![], call: None, unit: None, is_syscall: false }
+        Scope {
+            globals,
+            convention,
+            locals: vec![],
+            later: vec![],
+            call: None,
+            unit: None,
+            is_syscall: false,
+        }
     }
 
     /// Returns the scope before the first instruction of a function, which has its arguments and its result.
@@ -93,8 +104,14 @@ impl<'a> Scope<'a> {
     /// Returns the scope before an instruction at which a source line starts.
     pub fn of_line(globals: &'a Globals<'a>, pc: u64, file: &str, line: u32) -> Scope<'a> {
         let mut scope = Scope::at(globals, pc);
-        let Some(Unit { point, blocks, .. }) = &mut scope.unit else { return scope };
+        let Some(Unit { point, blocks, line: own_line, .. }) = &mut scope.unit else { return scope };
         *blocks = own_blocks(blocks, file, line.into()).to_vec();
+        // Rust starts a block with each variable. Lines in other files or before the function belong to macros.
+        let is_own = |function: &Entry| {
+            !function.is_rust() && function.line_in(file).is_some_and(|start| start <= line.into())
+        };
+        *own_line =
+            blocks.first().is_some_and(is_own).then(|| Line { file: file.into(), number: line.into() });
         let arguments = if point.is_entry { Scope::of_call(globals, pc).locals } else { vec![] };
         for variable in blocks.iter().flat_map(Entry::variables) {
             let Some(name) = variable.name().filter(|name| name != "__func__") else { continue };
@@ -102,6 +119,8 @@ impl<'a> Scope<'a> {
                 && (variable.needs_prologue(point) || is_widened(&variable.value_type(), point));
             let argument = arguments.iter().find(|(other, _)| is_unmoved && *other == name).cloned();
             let located = || (name, Expression::variable(variable.value_type(), variable.location(point)));
+            let is_later = own_line.as_ref().is_some_and(|line| variable.is_declared_after(line));
+            scope.later.extend(is_later.then_some(scope.locals.len()));
             scope.locals.push(argument.unwrap_or_else(located));
         }
         scope
@@ -126,6 +145,9 @@ impl<'a> Scope<'a> {
         let name = if self.globals.has_rtos() { "task" } else { "comm" };
         let mut values = Vec::from_iter([name, "pid"].into_iter().filter_map(built_in));
         for (index, (name, value)) in self.locals.iter().enumerate().take(LISTED_MAX) {
+            if self.later.contains(&index) && self.local(name, false).is_some() {
+                continue;
+            }
             values.retain(|(outer, _)| outer != name);
             values.push((if name.is_empty() { format!("arg{index}") } else { name.clone() }, value.clone()));
         }
@@ -277,6 +299,12 @@ impl<'a> Scope<'a> {
         self.globals.value(name)
     }
 
+    /// Looks up a parameter or a variable that is declared either after the line or not.
+    fn local(&self, name: &str, is_later: bool) -> Option<Expression> {
+        let mut named = self.locals.iter().enumerate().filter(|(_, (local, _))| local == name);
+        named.rfind(|(index, _)| self.later.contains(index) == is_later).map(|(_, (_, value))| value.clone())
+    }
+
     /// Looks up a member of the object whose method or lambda runs. Clang's `this` in a lambda is the closure.
     fn member(&self, name: &str) -> Option<Expression> {
         let (_, this) = self.locals.iter().rfind(|(local, _)| local == "this" && !self.convention.is_c)?;
@@ -314,7 +342,7 @@ impl Names for Scope<'_> {
     }
 
     fn value(&self, name: &str) -> Result {
-        let local = self.locals.iter().rfind(|(local, _)| local == name).map(|(_, value)| value.clone());
+        let local = self.local(name, false);
         if let Some(unit) = self.unit.as_ref().filter(|_| local.is_none()) {
             unit.check_bases(name, self.globals)?;
         }
@@ -322,6 +350,9 @@ impl Names for Scope<'_> {
             if name == "this" { self.member(name).or(local) } else { local.or_else(|| self.member(name)) };
         if let Some(value) = found {
             return Ok(value);
+        }
+        if let Some((later, unit)) = self.local(name, true).zip(self.unit.as_ref()) {
+            return Ok(unit.visible(name, self.globals)?.unwrap_or(later));
         }
         if let Some(built_in) = self.built_in(name) {
             // Firmware may well have its own `current` or `task`.

@@ -67,6 +67,8 @@ pub(crate) enum Style {
 pub(crate) enum EnumRules {
     /// A value has the underlying type, and a name is an `int` if it fits, as in C.
     IntNames,
+    /// Both have the underlying type, but a narrow bit field is an `int`, as in C23.
+    UnderlyingExceptBits,
     /// Both have the underlying type.
     Underlying,
     /// Both are signed, unless the source names the unsigned underlying type. C++'s debug information does not show that.
@@ -93,6 +95,7 @@ pub(crate) struct Layout {
 pub(crate) struct Field {
     /// The name, which is empty for a base class or an anonymous member.
     pub name: String,
+    pub is_base: bool,
     pub offset_bits: u64,
     /// The width of a bit field.
     pub bits: Option<u64>,
@@ -170,8 +173,8 @@ impl Type {
         matches!(self, Type::Integer { is_signed: true, .. })
     }
 
-    /// Returns the named fields of a structure, including those of its anonymous members and base classes. Its own
-    /// fields come first.
+    /// Returns the named fields of a structure, including those of its anonymous members and base classes. The
+    /// fields of a class precede those of its bases.
     pub fn fields(&self) -> Vec<Field> {
         self.parts().into_iter().filter(|field| !field.name.is_empty()).collect()
     }
@@ -185,29 +188,41 @@ impl Type {
                 return Some(true);
             }
             let count = |ty: &Type| ty.fields().iter().filter(|field| field.name == name).count();
-            layout.fields.iter().any(|field| field.name == name).then(|| count(&part.ty) < count(self))
+            let mut own = vec![];
+            part.ty.add_own_fields(0, 0, &mut own);
+            own.iter().any(|field| field.name == name).then(|| count(&part.ty) < count(self))
         };
         self.parts().into_iter().find_map(meaning).unwrap_or(false)
     }
 
     /// Like [`Type::fields`], but also returns the structure itself, its anonymous members and its base classes.
     fn parts(&self) -> Vec<Field> {
-        let mut fields = vec![Field { name: String::new(), offset_bits: 0, bits: None, ty: self.clone() }];
+        let mut fields =
+            vec![Field { name: String::new(), is_base: false, offset_bits: 0, bits: None, ty: self.clone() }];
         let mut level = 0..1;
         for _ in 0..DEPTH_MAX {
             for index in level.clone() {
-                let Field { name, offset_bits, ty, .. } = fields[index].clone();
-                if let (Type::Struct(inner), "", true) = (ty, name.as_str(), fields.len() < VISITS_MAX) {
-                    let moved = |field: &Field| Field {
-                        offset_bits: field.offset_bits.wrapping_add(offset_bits),
-                        ..field.clone()
-                    };
-                    fields.extend(inner.layout.iter().flat_map(|layout| &layout.fields).map(moved));
+                let Field { is_base, offset_bits, ty, .. } = fields[index].clone();
+                if index == 0 || is_base {
+                    ty.add_own_fields(offset_bits, 0, &mut fields);
                 }
             }
             level = level.end..fields.len();
         }
         fields
+    }
+
+    /// Adds the fields of a structure at this offset, and those of its anonymous members.
+    fn add_own_fields(&self, offset_bits: u64, depth: u32, fields: &mut Vec<Field>) {
+        let Type::Struct(structure) = self else { return };
+        let layout = structure.layout.as_ref().filter(|_| depth < DEPTH_MAX && fields.len() < VISITS_MAX);
+        for field in layout.iter().flat_map(|layout| &layout.fields) {
+            let offset_bits = field.offset_bits.wrapping_add(offset_bits);
+            fields.push(Field { offset_bits, ..field.clone() });
+            if field.name.is_empty() && !field.is_base {
+                field.ty.add_own_fields(offset_bits, depth + 1, fields);
+            }
+        }
     }
 
     /// Returns whether this is a reference to a slice or to a string of Rust, which has a pointer and a length.

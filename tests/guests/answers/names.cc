@@ -12,6 +12,7 @@ enum Wide { Low = 1, High = 0x80000000 };
 enum Size : unsigned long long { Small = 1 };
 typedef unsigned Word;
 enum Code : Word { Ok = 1 };
+struct { Code code : 4; } packed = {Ok};
 typedef long long Unit;
 Unit total;
 int &alias = count;
@@ -30,7 +31,7 @@ struct Base {
     static const int LIMIT = 40;
     int own = 41;
 };
-struct Second { int later = 42; };
+struct Second { int later = 42; static const int merged = 47; };
 
 namespace net {
 int count = 50;
@@ -41,17 +42,22 @@ namespace {
 int hidden = 51;
 }
 
-struct Socket : Base, Second {
+typedef struct { int redone; } Unnamed;
+template <class Word> struct Tagged { Word tag = 0; };
+
+struct Socket : Base, Second, Unnamed, Tagged<char> {
+    int redone = 54;
     enum Mode { Open = 60, Shut };
     static int sockets;
     using Second::later;
     Light light = Light::Busy;
+    union { struct { int merged; }; int whole = 48; };
     int &linked = level;
     void check(const int &n, Point &point, int *&cursor, const Vector &vector, Light &&moved, Second *second);
 };
 int Socket::sockets = 70;
 
-template <class T, int SIZE> struct Holder : virtual Base {
+template <class Point, int SIZE> struct Holder : virtual Base {
     static inline int later = 43;
     __attribute__((noipa)) int limit() { return LIMIT + later; }
 };
@@ -85,6 +91,7 @@ __attribute__((noipa)) void Socket::check(const int &n, Point &point, int *&curs
     long long *next = results;
     EXPRESSIONS
     __asm__ volatile("nop" : : "r"(this), "r"(&n), "r"(&point), "r"(&cursor), "r"(&moved), "r"(&hidden) : "memory"); // @stored
+    int level = 81;
 }
 }
 

@@ -17,6 +17,8 @@ pub(crate) struct Enclosing {
     pub prefix: Option<String>,
     /// Whether the names belong to a class, so that they mean the same in every unit.
     pub is_class: bool,
+    /// Whether the class is a base of another one, which does not see the parameters of its template.
+    pub is_base: bool,
     pub dependence: Dependence,
 }
 
@@ -29,6 +31,12 @@ pub(crate) enum Dependence {
     /// The scope is a base of a template, but its name shows no connection to the arguments.
     Possible,
     Likely,
+}
+
+/// A line of a source file.
+pub(crate) struct Line {
+    pub file: String,
+    pub number: u64,
 }
 
 /// The meaning that a scope's own entries give to a name.
@@ -65,10 +73,14 @@ impl Enclosing {
     }
 
     /// Looks for a name among the scope's entries. The variables and enumerators of a namespace are left to the index.
-    pub fn declares(&self, name: &str) -> Option<Declared> {
+    /// A local name counts only if it is declared up to `line`.
+    pub fn declares(&self, name: &str, line: Option<&Line>) -> Option<Declared> {
         let (first, rest) = name.split_once("::").map_or((name, None), |(first, rest)| (first, Some(rest)));
         let is_local = self.prefix.is_none();
-        self.entry.as_ref()?.children().find_map(|child| {
+        let is_later = |child: &Entry| {
+            is_local && !self.is_class && line.is_some_and(|line| child.is_declared_after(line))
+        };
+        self.entry.as_ref()?.children().filter(|child| !is_later(child)).find_map(|child| {
             let is_named = || child.name().as_deref() == Some(name);
             match child.tag() {
                 gimli::DW_TAG_imported_declaration => {
@@ -92,7 +104,9 @@ impl Enclosing {
                         || child.children().any(|item| item.name().as_deref() == rest.or(Some(first)));
                     (is_visible && has_name()).then(|| Declared::Enumerator(child.clone()))
                 }
-                gimli::DW_TAG_template_value_parameter if is_named() => Some(Declared::Value(child)),
+                gimli::DW_TAG_template_value_parameter if !self.is_base && is_named() => {
+                    Some(Declared::Value(child))
+                }
                 gimli::DW_TAG_variable | gimli::DW_TAG_member
                     if (is_local || self.is_class)
                         && child.raw.has_attr(gimli::DW_AT_const_value)
@@ -122,6 +136,7 @@ impl Enclosing {
     pub fn declares_type(&self, namespace: Namespace, name: &str) -> Option<Entry> {
         let is_wanted = |child: &Entry| match child.tag() {
             gimli::DW_TAG_typedef => namespace == Namespace::Typedef,
+            gimli::DW_TAG_template_type_parameter => namespace == Namespace::Typedef && !self.is_base,
             tag => {
                 (child.is_class() || tag == gimli::DW_TAG_enumeration_type)
                     && (namespace == Namespace::Tag || child.is_cxx())
@@ -156,14 +171,14 @@ fn add_class(scopes: &mut Vec<Enclosing>, class: Entry) {
     let arguments =
         String::from_iter(names.filter_map(|entry| Some(entry.name()?.split_once('<')?.1.to_string())));
     let dependence_of = |base: &Entry| {
-        let name = base.inner_prefix();
-        let is_argument =
-            |word: &str| arguments.split(|c: char| !c.is_alphanumeric() && c != '_').any(|one| one == word);
+        // The base may be one of the arguments, or have one of them as its own.
+        let own_name = base.name().unwrap_or_default();
+        let qualified = base.inner_prefix();
+        let own_arguments = qualified.split_once('<').map_or("", |(_, rest)| rest);
+        let mut clues = words(&own_name).take(1).chain(words(own_arguments));
         match arguments.is_empty() {
             true => Dependence::None,
-            false if name.contains('<') || base.name().is_some_and(|name| is_argument(&name)) => {
-                Dependence::Likely
-            }
+            false if clues.any(|clue| words(&arguments).any(|word| word == clue)) => Dependence::Likely,
             false => Dependence::Possible,
         }
     };
@@ -185,9 +200,14 @@ fn add_class(scopes: &mut Vec<Enclosing>, class: Entry) {
             prefix: class.name().map(|_| class.inner_prefix()),
             entry: Some(class),
             is_class: true,
+            is_base: dependence.is_some(),
             dependence: dependence.unwrap_or_default(),
         });
     }
+}
+
+fn words(name: &str) -> impl Iterator<Item = &str> {
+    name.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
 }
 
 /// Adds the targets of `using namespace` and `using enum`. The names of a namespace count as those of the innermost
@@ -221,6 +241,19 @@ impl Entry {
             self.tag(),
             gimli::DW_TAG_structure_type | gimli::DW_TAG_class_type | gimli::DW_TAG_union_type
         )
+    }
+
+    /// Returns whether a local name is declared after a line of its function, and is therefore not visible there.
+    pub fn is_declared_after(&self, Line { file, number }: &Line) -> bool {
+        // GCC gives a `using` the last line of its function.
+        !self.is_parameter()
+            && self.tag() != gimli::DW_TAG_imported_declaration
+            && self.line_in(file).is_some_and(|own| own > *number)
+    }
+
+    /// Returns whether the entry is a template's parameter for a type.
+    pub fn is_type_parameter(&self) -> bool {
+        self.tag() == gimli::DW_TAG_template_type_parameter
     }
 
     /// Returns the prefix of the names below this entry.

@@ -69,17 +69,18 @@ impl DebugInfo {
 /// Returns the function among `blocks` whose source has a line, followed by its own blocks. The line may start with the
 /// code of another function that was inlined there.
 pub(crate) fn own_blocks<'a>(blocks: &'a [Entry], file: &str, line: u64) -> &'a [Entry] {
-    let start_line = |function: &Entry| {
-        let owner = function.owner_of(gimli::DW_AT_decl_file)?;
-        let start = function.owner_of(gimli::DW_AT_decl_line)?.number(gimli::DW_AT_decl_line)?;
-        (owner.matching_path(owner.number(gimli::DW_AT_decl_file)? as u64, file).is_some()
-            && start <= line.into())
-        .then_some(start)
-    };
+    let start_line = |function: &Entry| function.line_in(file).filter(|start| *start <= line);
     blocks.chunk_by(|_, inner| inner.is_block()).max_by_key(|own| start_line(&own[0])).unwrap_or_default()
 }
 
 impl Entry {
+    /// Returns the line on which the entry is declared, if it is in this file.
+    pub fn line_in(&self, file: &str) -> Option<u64> {
+        let owner = self.owner_of(gimli::DW_AT_decl_file)?;
+        owner.matching_path(owner.number(gimli::DW_AT_decl_file)? as u64, file)?;
+        self.owner_of(gimli::DW_AT_decl_line)?.number(gimli::DW_AT_decl_line)?.try_into().ok()
+    }
+
     /// Returns the rows of a unit for a line, and adds the hints for an error message to `found`.
     fn statements(&self, file: &str, line: u64, found: &mut LineStarts) -> Vec<Row> {
         let Some(program) = &self.unit.line_program else { return vec![] };

@@ -49,6 +49,7 @@ impl Entry {
                 Type::Pointer { bytes, target: self.inner_type(depth).into(), kind: self.pointer_kind() }
             }
             gimli::DW_TAG_typedef
+            | gimli::DW_TAG_template_type_parameter
             | gimli::DW_TAG_const_type
             | gimli::DW_TAG_volatile_type
             | gimli::DW_TAG_restrict_type
@@ -90,16 +91,17 @@ impl Entry {
     }
 
     fn enum_rules(&self, bytes: u64, is_signed: bool, names: &[(String, i128)]) -> EnumRules {
-        let fits = |bits: u32| names.iter().all(|(_, value)| *value < 1 << bits);
+        let fits = |bits: u32| names.iter().all(|(_, value)| (-1 << bits..1 << bits).contains(value));
         // A compiler that chooses the underlying type takes neither a typedef nor a larger type than it needs.
         let is_named = match self.follow(gimli::DW_AT_type) {
             Some(underlying) if underlying.tag() != gimli::DW_TAG_base_type => true,
             Some(underlying) if bytes == 4 => {
                 !matches!(underlying.name().as_deref(), Some("int" | "unsigned int"))
             }
-            _ => bytes == 8 && !is_signed && fits(32),
+            _ => bytes == 8 && fits(if is_signed { 31 } else { 32 }),
         };
         match bytes {
+            _ if is_named && self.is_c() => EnumRules::UnderlyingExceptBits,
             _ if is_named || self.is_scope() => EnumRules::Underlying,
             _ if !self.is_cxx() => EnumRules::IntNames,
             4 if !is_signed && fits(31) => EnumRules::SignedOrUnderlying,
@@ -137,6 +139,7 @@ impl Entry {
             let offset_bits = member.offset_bits();
             Field {
                 name: member.name().unwrap_or_default(),
+                is_base: member.tag() == gimli::DW_TAG_inheritance,
                 offset_bits: offset_bits.unwrap_or(0) as u64,
                 bits: member.number(gimli::DW_AT_bit_size).map(|bits| bits as u64),
                 ty: offset_bits.map_or(Type::Unknown, |_| member.value_type()),

@@ -33,9 +33,10 @@ struct Parser<'a> {
     /// The size of a pointer.
     word: u64,
     is_rust: bool,
-    /// Whether to take the [doubtful enumerations](enumerations) for signed, and whether one has been an operand.
+    /// Whether to take the [doubtful enumerations](enumerations) for signed.
     are_enums_signed: bool,
-    has_doubtful_enum: bool,
+    /// The styles of the operands that have been made signed for that reason.
+    doubtful: Vec<Style>,
 }
 
 pub(crate) fn parse(text: &str, names: &dyn Names) -> Result {
@@ -44,13 +45,14 @@ pub(crate) fn parse(text: &str, names: &dyn Names) -> Result {
     let all = Vec::from_iter([""].into_iter().chain(std::iter::from_fn(|| next_token(&mut rest))));
     let used = all.array_windows().filter(|[before, token]| is_name(token) && !matches!(*before, "." | "->"));
     parser.is_rust = names.is_rust(&Vec::from_iter(used.map(|[_, name]| *name)));
-    let expression = parser.binary(0)?;
+    let expression = rust::with_default_type(parser.binary(0)?);
     parser.expect("")?;
-    if !parser.has_doubtful_enum {
+    let doubtful = std::mem::take(&mut parser.doubtful);
+    if doubtful.is_empty() {
         return Ok(expression);
     }
     let unsigned = Parser { rest: text, are_enums_signed: false, ..parser }.binary(0);
-    Ok(enumerations::join(text, expression, unsigned, names.notes()))
+    Ok(enumerations::join(text, &doubtful, expression, unsigned, names.notes()))
 }
 
 /// Parses the name of a type, such as `const char *`.
@@ -74,7 +76,7 @@ impl<'a> Parser<'a> {
             word: names.architecture().word_bytes(),
             is_rust: false,
             are_enums_signed: true,
-            has_doubtful_enum: false,
+            doubtful: vec![],
         })
     }
 
@@ -139,16 +141,16 @@ impl<'a> Parser<'a> {
     }
 
     fn promoted(&mut self, operand: Expression) -> Expression {
-        if !self.are_enums_signed || !enumerations::may_be_signed(&operand) {
+        let Some(style) = enumerations::doubtful_style(&operand).filter(|_| self.are_enums_signed) else {
             return operand;
-        }
-        self.has_doubtful_enum = true;
+        };
+        self.doubtful.push(style.clone());
         enumerations::to_signed(operand)
     }
 
     fn unary(&mut self) -> Result {
         if let Some(ty) = self.type_in_parentheses()? {
-            return self.unary()?.cast(ty, self.word);
+            return rust::with_default_type(self.unary()?).cast(ty, self.word);
         }
         if self.accept("sizeof") {
             let ty = self.type_in_parentheses()?.map_or_else(|| self.operand_type(), Ok)?;
@@ -175,7 +177,7 @@ impl<'a> Parser<'a> {
             "*" => operand.dereference(self.word),
             "&" => Ok(operand.address(self.word)),
             "-" => match operand.operand() {
-                operand if self.is_rust && rust::is_signed(&operand) => Ok(rust::negate(operand)),
+                operand if self.is_rust && rust::is_negatable(&operand) => Ok(rust::negate(operand)),
                 operand => self.promoted(operand).binary("*", int(-1), self.word),
             },
             "~" => self.promoted(operand).binary("^", int(-1), self.word),

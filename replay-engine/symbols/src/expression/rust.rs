@@ -1,8 +1,8 @@
 //! The rules in which an expression of Rust differs from one of C.
 
-use super::{Expression, ExpressionError, Operator, tokens};
+use super::{Expression, ExpressionError, Operator, invalid, tokens};
 use crate::types::{Style, Type};
-use crate::value::{NoGuest, Value, truncate};
+use crate::value::{Missing, NoGuest, Value};
 
 /// The binary operators, from the lowest precedence to the highest.
 pub(super) const LEVELS: [&str; 9] = ["||", "&&", "== != < <= > >=", "|", "^", "&", "<< >>", "+ -", "* / %"];
@@ -12,17 +12,32 @@ type Result = std::result::Result<Expression, ExpressionError>;
 /// Decodes a number. The type of an integer depends on the other operand, so it gets 64 bits for now.
 pub(super) fn number(token: &str, word: u64) -> Result {
     let plain = token.replace('_', "");
+    if let Some((digits, ty)) = split_suffix(&plain, word) {
+        let literal = with_type(&number(digits, word)?, &ty);
+        return literal.map_or_else(|| invalid(format!("{token} does not fit its type")), Ok);
+    }
     let zeros = plain
         .bytes()
         .zip(plain.bytes().skip(1))
         .take_while(|(one, next)| *one == b'0' && next.is_ascii_digit());
     let literal = tokens::number(&plain[zeros.count()..].replace("0o", "0"), word)?;
     Ok(match literal.ty {
-        Type::Integer { bytes, is_signed, .. } => {
+        // A suffix of C, such as `ull`, names the type.
+        Type::Integer { bytes, is_signed, .. } if plain.ends_with(|c: char| c.is_ascii_hexdigit()) => {
             Expression { ty: Type::integer(8, is_signed || bytes < 8, Style::Literal), ..literal }
         }
         _ => literal,
     })
+}
+
+/// Splits a type such as `u8` off the end of a number.
+fn split_suffix(token: &str, word: u64) -> Option<(&str, Type)> {
+    let (digits, suffix) = token.split_at(token.find(['u', 'i'])?);
+    let bytes = match &suffix[1..] {
+        "size" => word,
+        bits => 1 << ["8", "16", "32", "64"].iter().position(|known| *known == bits)?,
+    };
+    Some((digits, Type::integer(bytes, suffix.starts_with('i'), Style::Decimal)))
 }
 
 /// Returns whether Rust takes a value for an integer, rather than for a `bool`.
@@ -47,22 +62,33 @@ pub(super) fn binary(left: Expression, operator: &str, right: Expression, word: 
             [left, right],
         ));
     }
+    let [left, right] = match [&left, &right].map(|side| with_type(side, &Type::INT)) {
+        [Some(left), Some(right)] => [left, right],
+        _ => [left, right],
+    };
     let is_bool = is_bitwise && !has_bits(&left) && !has_bits(&right);
     let result = left.binary(operator, right, word)?;
     Ok(if is_bool { result.convert(Type::integer(1, false, Style::Bool)) } else { result })
 }
 
-/// Returns whether [`negate`] applies to a value.
-pub(super) fn is_signed(value: &Expression) -> bool {
-    is_integer(value) && value.ty.is_signed()
+/// Makes literals an `i32` if they fit, because nothing else has given them a type.
+pub(super) fn with_default_type(value: Expression) -> Expression {
+    with_type(&value, &Type::INT).unwrap_or(value)
 }
 
-/// Negates a signed integer. A negative literal stays a literal, because `-128` fits an `i8` but `128` does not.
+/// Returns whether [`negate`] applies to a value.
+pub(super) fn is_negatable(value: &Expression) -> bool {
+    is_literal(value) || (is_integer(value) && value.ty.is_signed())
+}
+
+/// Negates an integer. A negative literal stays a literal, because `-128` fits an `i8` but `128` does not.
 pub(super) fn negate(value: Expression) -> Expression {
-    let ty = value.ty.clone();
-    if let (Operator::Known(_), Ok(number)) = (&value.operator, value.integer(&mut NoGuest)) {
-        return Expression::constant(ty, Value::of_integer(-number));
+    if let (Operator::Known(_), true, Ok(number)) =
+        (&value.operator, is_literal(&value), value.integer(&mut NoGuest))
+    {
+        return Expression::constant(Type::integer(8, true, Style::Literal), Value::of_integer(-number));
     }
+    let ty = value.ty.clone();
     let zero = Expression::constant(ty.clone(), Value::of_integer(0));
     Expression::new(ty, Operator::Arithmetic(b'-'), [zero, value])
 }
@@ -94,23 +120,26 @@ fn adapt(value: Expression, other: &Expression) -> Expression {
 /// Repeats a computation on literals in the type `ty`. Returns `None` if the compiler would report an overflow.
 fn with_type(value: &Expression, ty: &Type) -> Option<Expression> {
     is_literal(value).then_some(())?;
-    let bits = 8 * ty.bytes()?;
-    let fits = |number: i128| match value.operator {
-        // As in C, -1 equals the largest `u32`.
-        Operator::Known(_) if number < 0 => {
-            (ty.is_signed() || bits >= 32) && truncate(number, bits, true) == number
-        }
-        Operator::Known(_) | Operator::Arithmetic(b'+' | b'*') => {
-            number < 0 || truncate(number, bits, ty.is_signed()) == number
-        }
-        _ => true,
-    };
-    value.integer(&mut NoGuest).ok().is_none_or(fits).then_some(())?;
     let mut operands = value.operands.clone();
     // The distance of a shift has a type of its own.
     let count = if matches!(value.operator, Operator::Arithmetic(b'<' | b'>')) { 1 } else { operands.len() };
     for operand in &mut operands[..count] {
         *operand = with_type(operand, ty)?;
     }
-    Some(Expression::new(ty.clone(), value.operator.clone(), operands))
+    let typed = Expression::new(ty.clone(), value.operator.clone(), operands);
+    let in_type = |bytes, is_signed| {
+        Expression { ty: Type::integer(bytes, is_signed, Style::Decimal), ..typed.clone() }
+            .integer(&mut NoGuest)
+    };
+    let bytes = ty.bytes()?;
+    let exact = in_type(16, true);
+    let fits = match value.operator {
+        Operator::Complement | Operator::Arithmetic(b'<') => {
+            typed.integer(&mut NoGuest) != Err(Missing::Undefined)
+        }
+        // As in C, -1 equals the largest `u32`.
+        Operator::Known(_) if bytes >= 4 && in_type(bytes, true) == exact => true,
+        _ => typed.integer(&mut NoGuest) == exact,
+    };
+    fits.then_some(typed)
 }

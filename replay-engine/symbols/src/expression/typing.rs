@@ -1,7 +1,7 @@
 //! Applies C's rules for the types of operators. In all functions, `word` is the size of a pointer.
 
 use super::{Expression, ExpressionError, Operator, invalid};
-use crate::types::{PointerKind, Style, Type};
+use crate::types::{EnumRules, PointerKind, Style, Type};
 use crate::value::{NoGuest, Value};
 use std::cmp::Ordering;
 
@@ -37,8 +37,7 @@ impl Expression {
         };
         if base.ty.hides(name) {
             return invalid(format!(
-                "{name} is static or in several bases; write a static member with its class, as in {}::{name}",
-                structure.name
+                "{name} is static or in several bases; write a static member alone, or with the class that declares it"
             ));
         }
         let mut fields = base.ty.fields();
@@ -221,9 +220,16 @@ impl Expression {
         }
     }
 
-    /// Converts a narrow bit field to `int`, even if it is unsigned.
+    /// Converts a narrow bit field to `int`, even if it is unsigned. In C++, an enumeration's width makes no difference.
     fn promote(self) -> Expression {
-        if matches!(self.operator, Operator::Field { bits: Some(..32), .. }) {
+        let keeps_type = matches!(
+            self.ty,
+            Type::Integer {
+                style: Style::Enum(_, EnumRules::Underlying | EnumRules::SignedOrUnderlying),
+                ..
+            }
+        );
+        if matches!(self.operator, Operator::Field { bits: Some(..32), .. }) && !keeps_type {
             self.convert(Type::INT)
         } else {
             self

@@ -2,7 +2,7 @@
 
 use super::globals::{Globals, ambiguous, enumerator};
 use crate::dwarf::Entry;
-use crate::dwarf::enclosing::{Declared, Dependence, Enclosing};
+use crate::dwarf::enclosing::{Declared, Dependence, Enclosing, Line};
 use crate::dwarf::locations::CodePoint;
 use crate::dwarf::names::{Fit, Index};
 use crate::elf_file::ElfFile;
@@ -19,13 +19,15 @@ pub(super) struct Unit<'a> {
     pub point: CodePoint,
     /// The function whose names are visible, and its blocks around the instruction.
     pub blocks: Vec<Entry>,
+    /// The source line that is about to run, before which a local name must be declared.
+    pub line: Option<Line>,
     index: OnceCell<Index>,
     scopes: OnceCell<Vec<Enclosing>>,
 }
 
 impl<'a> Unit<'a> {
     pub fn new(file: &'a ElfFile, root: Entry, point: CodePoint, blocks: Vec<Entry>) -> Unit<'a> {
-        Unit { file, root, point, blocks, index: OnceCell::new(), scopes: OnceCell::new() }
+        Unit { file, root, point, blocks, line: None, index: OnceCell::new(), scopes: OnceCell::new() }
     }
 
     /// Looks up a name as the compiler does.
@@ -58,13 +60,19 @@ impl<'a> Unit<'a> {
                     .iter()
                     .any(|kind| scope.declares_type(*kind, name).is_some())
         };
-        let is_searched = |scope: &&Enclosing| scope.dependence == Dependence::None;
-        if name.contains(':') || self.scopes().iter().all(|scope| is_searched(&scope)) {
+        let may_depend = |scope: &Enclosing| scope.dependence != Dependence::None;
+        let scopes = self.scopes();
+        let Some(last) = scopes.iter().rposition(may_depend).filter(|_| !name.contains(':')) else {
             return Ok(());
-        }
-        let mut owners = self.scopes().iter().filter(|scope| has_name(scope));
-        let Some(base) = owners.next().filter(|scope| !is_searched(scope)) else { return Ok(()) };
-        let outer = owners.find(is_searched).map(|outer| outer.prefix.as_deref().unwrap_or_default());
+        };
+        let first = scopes[..=last].iter().position(has_name);
+        let Some([base, rest @ ..]) =
+            first.filter(|first| may_depend(&scopes[*first])).map(|first| &scopes[first..])
+        else {
+            return Ok(());
+        };
+        let outer = rest.iter().find(|scope| !may_depend(scope) && has_name(scope));
+        let outer = outer.map(|outer| outer.prefix.as_deref().unwrap_or_default());
         let reason = |meaning: &str| {
             format!(
                 "{name} is a member of a base class, but means {meaning} if that base depends on a template's arguments"
@@ -92,7 +100,15 @@ impl<'a> Unit<'a> {
     pub fn find_type(&self, namespace: Namespace, name: &str, globals: &Globals) -> Option<Type> {
         let mut scopes = self.scopes().iter().enumerate();
         let visible = scopes.find_map(|(index, scope)| {
-            scope.declares_type(namespace, name).inspect(|_| self.note_outer(index, name, globals))
+            let found = scope.declares_type(namespace, name)?;
+            self.note_outer(index, name, globals);
+            // A method that is defined outside its class may give the parameter another name.
+            let has_type =
+                |outer: &Enclosing| !outer.is_class && outer.declares_type(namespace, name).is_some();
+            if scope.is_class && found.is_type_parameter() && self.scopes()[index..].iter().any(has_type) {
+                globals.notes().add(format!("{name} means the parameter of the class template"));
+            }
+            Some(found)
         });
         Some(
             visible
@@ -107,7 +123,7 @@ impl<'a> Unit<'a> {
 
     /// Looks up a name in one scope.
     fn declared_in(&self, scope: &Enclosing, name: &str, globals: &Globals) -> Result {
-        let mut found = match scope.declares(name) {
+        let mut found = match scope.declares(name, self.line.as_ref()) {
             Some(Declared::Value(variable)) => Some(self.variable(&variable)),
             Some(Declared::Enumerator(enumeration)) => enumerator(enumeration.to_type(), name),
             Some(Declared::Unusable(reason)) => return invalid(format!("{name} {reason}")),
@@ -136,9 +152,9 @@ impl<'a> Unit<'a> {
         let (inner, [owner, ..]) = self.scopes().split_at(index) else { return };
         let Some(prefix) = owner.prefix.as_ref().filter(|_| !name.contains(':')) else { return };
         if inner.iter().any(|scope| scope.prefix.is_some()) {
-            globals.notes().add(format!(
-                "{name} means ::{prefix}{name}, unless a name that the debug information omits hides it"
-            ));
+            globals
+                .notes()
+                .add(format!("{name} means ::{prefix}{name}, the nearest {name} in the debug information"));
         }
     }
 

@@ -36,7 +36,8 @@ fn expressions_agree_with_the_cxx_compiler() {
          count ::count other::count net::count level other::level hidden LIMIT Base::LIMIT ::LIMIT SIZE ::SIZE own later \
          sockets Socket::sockets Open Mode::Shut net::Socket::Shut Green Colour::Red Light::Busy other::Light::Idle \
          light==Light::Busy moved==Light::Idle vector.items[1] colour-6 ~colour Low-2 sizeof(Point) flags>1 flags deep sizeof(Unit) \
-         Small-2<5 Small<<40 Ok-2 Red-6+0u flags-1 cursor[Green-5] 1ll<<40&~Red"
+         Small-2<5 Small<<40 Ok-2 Red-6+0u flags-1 cursor[Green-5] 1ll<<40&~Red packed.code-6 merged this->merged \
+         redone sizeof(Word)"
             .split(' '),
     );
     let stores = String::from_iter(expressions.iter().map(|text| format!("*next++ = (long long)({text}); ")));
@@ -77,8 +78,8 @@ fn expressions_agree_with_the_cxx_compiler() {
         assert_refused(&Scope::of_line(&globals, pc, "names.cc", line), &[("level", "write ::other::level")]);
         let method = Scope::of_call(&globals, symbols.find_functions("limit").unwrap()[0]);
         assert_eq!(
-            ["LIMIT", "SIZE", "later"].map(|text| evaluate(&method, text, &entry)),
-            ["40", "17", "43"]
+            ["LIMIT", "SIZE", "later", "sizeof(Point)"].map(|text| evaluate(&method, text, &entry)),
+            ["40", "17", "43", "4"]
         );
         assert_refused(&method, &[("own", "cannot reach"), ("this->later", "is static")]);
         let lambda = Scope::of_call(&globals, symbols.find_functions("operator()").unwrap()[0]);
@@ -96,8 +97,9 @@ fn expressions_agree_with_the_cxx_compiler() {
         );
         for (scope, text, note) in [
             (&scope, "only_here", "only_here is not declared"),
-            (&scope, "alias", "alias means ::alias, unless"),
-            (&scope, "::colour - 6", "`::colour - 6` takes its enumeration for signed"),
+            (&scope, "alias", "alias means ::alias, the nearest"),
+            (&scope, "::colour - 6", "`::colour - 6` depends on whether"),
+            (&scope, "::flags > 0 && ::colour > -1", "`::flags > 0 && ::colour > -1` depends on whether"),
             (&scope, "::colour - 5 + own + ::Ok", ""),
             (&scope, "::flags - 1", ""),
             (&scope, "(unsigned)::colour - 6", ""),
@@ -125,7 +127,8 @@ fn expressions_agree_with_the_rust_compiler() {
         "v[1];v[v.len() - 1];s.len();*r;r + 1;r == same;a[2];a.len();p.y;t.0;t.1.0;t.1.1 & 1 << 40 != 0;!byte;byte << 1;\
          byte & !0x10 == 0xe0;!(byte & 0x30);FLAGS & 1 == 0;FLAGS == !0;!FLAGS;010 + 1_000;!(*r < 0);(byte > 1) & (*r > 1);\
          COUNT;crate::COUNT;Light::Idle;byte + byte;byte + 0x20 < byte;t.0 - 10;byte * 3 / 2;v[2] * 0x1000;-(v[2] << 12);\
-         FLAGS - (1 << t.0);!0 >> 4 & byte;byte == 0x78 << 1;byte == 0xf8 << 1;v[0] + -32768;-r"
+         FLAGS - (1 << t.0);!0 >> 4 & byte;byte == 0x78 << 1;byte == 0xf8 << 1;v[0] + -32768;-r;(1 << t.0 + 22) < 0;!0xf0 + 1 & byte;-9223372036854775808;\
+         1u64 << t.0 * 5;0x20_u8 + byte"
             .split(';'),
     );
     let Some(guest) = Guest::new(X86_64) else { return };
@@ -153,6 +156,9 @@ fn expressions_agree_with_the_rust_compiler() {
         ("v[3]", "<undefined>"),
         ("byte << 8", "<undefined>"),
         ("byte + 256", "496"),
+        ("byte + (1 << 8)", "496"),
+        ("byte > 0 - 1", "1"),
+        ("FLAGS * 1000000000ull", "6000000000"),
         ("a[-1]", "<undefined>"),
         ("light == Light::Busy", "1"),
         ("p->x", "1"),
@@ -165,7 +171,7 @@ fn expressions_agree_with_the_rust_compiler() {
     );
     let notes = globals.notes().take();
     assert!(
-        notes.iter().any(|note| note.starts_with("COUNT means ::slices::net::COUNT, unless")),
+        notes.iter().any(|note| note.starts_with("COUNT means ::slices::net::COUNT, the nearest")),
         "{notes:?}"
     );
     assert_eq!(evaluate(&scope, "::slices::net::COUNT + ::FLAGS", &stored), "56");
