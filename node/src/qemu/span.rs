@@ -12,7 +12,9 @@ use crate::qemu::install::uploaded::imported;
 use crate::qemu::plugin::Plugin;
 use crate::qemu::process::scratch::Contents;
 use crate::qemu::saved_fields::take_unshared_fields;
-use crate::qemu::snapshot::difference::{Difference, difference, filled_vlan_filters, shared_difference};
+use crate::qemu::snapshot::difference::{
+    Difference, difference, filled_vlan_filters, remove_pending_polls, shared_difference,
+};
 use crate::qemu::snapshot::{Captured, Root, read_root};
 use crate::qemu::turns::Turns;
 use anyhow::{Context, Result, bail, ensure};
@@ -345,7 +347,9 @@ impl QemuSpan {
             false => difference(&end, &captured.root, &mut source)?,
         };
         let name = &self.manifest.build;
-        if !build.has_name(name) {
+        if build.has_name(name) {
+            remove_pending_polls(&mut found, &end, &captured.root, &mut source)?;
+        } else {
             unshared.extend(take_unshared_fields(
                 &mut found,
                 || discovery::named(name).or_else(|| imported::find(name)),

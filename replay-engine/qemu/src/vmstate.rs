@@ -75,6 +75,8 @@ const END: u8 = 0x7e;
 const AWAKE: [u8; 8] = [0; 8];
 /// `CPU_INTERRUPT_POLL`.
 const POLL_APIC: u8 = 0x10;
+/// `CPU_INTERRUPT_HARD`, which that poll sets if the APIC has an interrupt.
+const HARD_INTERRUPT: u64 = 0x2;
 
 /// Describes the state that a digest covers. This text is stored in verdicts.
 pub const COVERAGE: &str = "ram by page, all fields of all devices and vcpus in the VM state but: \
@@ -451,7 +453,7 @@ impl<'a> VmState<'a> {
     /// QEMU 11 keeps a 32-bit RISC-V's `pc` and its copies in 64 bits. The guest cannot read the upper half, which depends on how
     /// QEMU has left the last block.
     pub fn covered(&self) -> impl Iterator<Item = (&str, Cow<'_, [u8]>)> {
-        let has_apic = self.fields.keys().any(|path| path.starts_with("apic."));
+        let has_apic = self.has_apic();
         let is_riscv32 = self.number("cpu.0#env.misa_mxl") == Some(1);
         let is_woken = |path: &str| {
             let cpu = path.strip_suffix("#halted").filter(|device| device.starts_with("cpu_common."));
@@ -470,6 +472,25 @@ impl<'a> VmState<'a> {
             }
             (path.as_str(), bytes)
         })
+    }
+
+    /// Returns whether the field at `path` holds the requests of an x86 CPU that is about to poll its APIC, and `later`
+    /// differs there only in having found an interrupt with that poll.
+    ///
+    /// A device that runs on another thread, as a disk does in a recording, only asks the CPU to poll. On the CPU's own
+    /// thread, it makes the same check at once. The CPU polls before its next instruction, so the guest sees no difference.
+    pub fn awaits_apic_poll(&self, later: &VmState, path: &str) -> bool {
+        let poll = u64::from(POLL_APIC);
+        let requests = self.number(path).zip(later.number(path));
+        self.has_apic()
+            && path.ends_with("#interrupt_request")
+            && requests.is_some_and(|(own, other)| {
+                own & (poll | HARD_INTERRUPT) == poll && other | poll == own | HARD_INTERRUPT
+            })
+    }
+
+    fn has_apic(&self) -> bool {
+        self.fields.keys().any(|path| path.starts_with("apic."))
     }
 
     /// Returns a hash for each device and vCPU, computed over the fields that the digest covers.

@@ -90,6 +90,23 @@ pub(crate) fn filled_vlan_filters(a: &Root, b: &Root, source: &mut dyn BlockSour
     Ok(fields(a, source)?.into_iter().filter(is_filled).map(|(path, _)| path).collect())
 }
 
+/// Removes the interrupt requests from `found` in which `a` [has yet to poll](VmState::awaits_apic_poll) what `b` has found.
+pub(crate) fn remove_pending_polls(
+    found: &mut Difference,
+    a: &Root,
+    b: &Root,
+    source: &mut dyn BlockSource,
+) -> Result<()> {
+    if found.fields.iter().any(|(path, ..)| path.ends_with("#interrupt_request")) {
+        let first = devices(a, source)?;
+        let second = devices(b, source)?;
+        let first = VmState::parse(&first)?;
+        let second = VmState::parse(&second)?;
+        found.fields.retain(|(path, ..)| !first.awaits_apic_poll(&second, path));
+    }
+    Ok(())
+}
+
 /// QEMU does not describe the fields of a virtio device, so only the size of the difference identifies the filter.
 fn has_filled_filter(empty: &[u8], full: &[u8]) -> bool {
     let Some(at) = empty.iter().zip(full).position(|(a, b)| a != b) else { return false };

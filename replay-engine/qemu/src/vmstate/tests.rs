@@ -314,6 +314,26 @@ fn halted_cpu_with_pending_interrupt_counts_as_running() {
     assert_ne!(leaves(no, yes), leaves(no, no));
 }
 
+#[test]
+fn only_a_pending_poll_explains_an_interrupt_request() {
+    const PATH: &str = "cpu_common.0#interrupt_request";
+    let awaits = |requests: [u8; 2], device: &str| {
+        let bytes = requests.map(|request| state(request.into(), 77));
+        let [first, second] = bytes.each_ref().map(|bytes| {
+            let mut state = VmState::parse(bytes).unwrap();
+            let icount = state.fields["timer.0#icount"].clone();
+            state.fields.extend([(PATH.into(), icount), (format!("{device}.0#id"), 0..1)]);
+            state
+        });
+        first.awaits_apic_poll(&second, PATH)
+    };
+    assert!(awaits([0x10, 0x2], "apic") && awaits([0x50, 0x52], "apic"));
+    for requests in [[0, 0x2], [0x2, 0x10], [0x10, 0], [0x10, 0x42], [0x12, 0x2]] {
+        assert!(!awaits(requests, "apic"), "{requests:x?}");
+    }
+    assert!(!awaits([0x10, 0x2], "gic"));
+}
+
 proptest! {
     #[test]
     fn corrupt_state_does_not_panic_and_truncated_state_is_rejected(at in any::<prop::sample::Index>(), bit in 0u8..8, cut in any::<prop::sample::Index>()) {
