@@ -8,7 +8,7 @@ use crate::api::{self, Handle, READS_REGISTERS};
 use crate::cpus::running;
 use crate::global::Global;
 use crate::internals::Internals;
-use crate::probe::PROBE;
+use crate::probe::{Next, PROBE};
 use crate::processes::{Origin, shift_of_next, with_shift};
 use crate::qemu::Qemu;
 use crate::runtime::GrowingFile;
@@ -26,7 +26,6 @@ use heddle_observe::cursor::Cursor;
 use heddle_observe::hits::{Kind, RawHit};
 use heddle_observe::instructions::{Exit, InstructionSet};
 use heddle_observe::job::{FunctionAt, Goal, Job, NO_FUNCTION, SpanFacts};
-use heddle_observe::probe_messages::{Arrival, Departure};
 use heddle_observe::races::{Continuation, RaceDetector};
 use heddle_observe::summary::CallList;
 use heddle_observe::trap_log::{self, Logged};
@@ -189,7 +188,7 @@ impl Blocks {
         let (shift, function) = self.locate_next(pc);
         if self.qemu.internals().is_some() {
             self.notify_probe(pc, shift, function, false);
-        } else if is_whole && self.cursor.exit != Exit::Trap {
+        } else if is_whole {
             // The public API has no registers any more.
             self.report_departure();
         }
@@ -310,46 +309,15 @@ impl Blocks {
     /// Lets the probe close the calls that return to `pc`, or that a call of `pc` replaces.
     #[inline(always)]
     fn notify_probe(&self, pc: u64, shift: u64, function: u64, is_inside_block: bool) {
-        PROBE.with(|probe| {
-            let current = self.current;
-            // A span and a turn start with an empty segment.
-            let is_resumed = self.cursor.exit == Exit::TrapReturn || current.sizes.is_empty();
-            probe.arrive(pc, is_inside_block, || match is_resumed {
-                true => Arrival::Resumption(function),
-                false => {
-                    let is_direct = current.branches_to(pc, self.qemu.instruction_set);
-                    Arrival::of(&self.cursor, function, is_direct, &self.job.goal)
-                }
-            });
-            if !matches!(self.job.goal, Goal::Calls(_)) {
-                return;
-            }
-            if self.cursor.exit == Exit::Call {
-                probe.call(current.end.get());
-            } else if is_resumed && [NO_FUNCTION, pc.wrapping_add(shift)].contains(&function) {
-                probe.resume_call();
-            }
-        });
+        let next = Next { pc, shift, function, is_inside_block };
+        PROBE.with(|probe| probe.arrive(self.current, &self.cursor, next, &self.job.goal));
     }
 
-    /// Tells the probe about the last instruction of the current segment, whose target it will not see.
+    /// Reports the current segment's last instruction to the probe, which will not see its target.
     fn report_departure(&self) {
-        let current = self.current;
-        if current.sizes.is_empty() || !matches!(self.job.goal, Goal::Calls(_)) {
-            return;
+        if self.cursor.exit != Exit::Trap {
+            PROBE.with(|probe| probe.interrupt(self.current, self.icount, &self.job.goal));
         }
-        PROBE.with(|probe| {
-            let mut report = |departure| probe.interrupt(departure, self.icount);
-            // The instruction before a watched address is a call, even if it is not recognized as one.
-            report(Departure::Call(current.end.get()));
-            if matches!(current.exit, Exit::Jump | Exit::Return) {
-                current
-                    .direct_targets(self.qemu.instruction_set)
-                    .map(Departure::Branch)
-                    .for_each(&mut report);
-                report(Departure::from_function(current.function, current.exit, &self.job.goal));
-            }
-        });
     }
 
     #[inline(never)]
@@ -535,7 +503,7 @@ impl Blocks {
         let mut continuation = current.continuation(executed.max(0) as usize);
         for (hit, logged) in pending {
             if let Some(hit) = self.trap(hit, logged, next_pc) {
-                if is_whole && self.cursor.exit != Exit::Trap {
+                if is_whole {
                     self.report_departure();
                 }
                 let is_exception = hit.kind == Kind::Exception;

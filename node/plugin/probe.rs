@@ -5,13 +5,16 @@ use crate::global::Global;
 use crate::qemu::{Qemu, is_cortex_m_device};
 use crate::registers::Registers;
 use crate::runtime::{self, Pipe};
+use crate::segment::Segment;
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::ffi::CStr;
 use heddle_observe::call_tree::Switch;
+use heddle_observe::cursor::Cursor;
 use heddle_observe::hits::{Kind, RawHit, Window, number};
-use heddle_observe::job::SpanFacts;
+use heddle_observe::instructions::Exit;
+use heddle_observe::job::{Goal, NO_FUNCTION, SpanFacts};
 use heddle_observe::probe_messages::{
     Arrival, COMMAND_BYTES, Command, Departure, PIECE_BYTES, Reason, Reply, Stop,
 };
@@ -39,6 +42,16 @@ pub struct Probe {
     is_inside_block: bool,
     /// The switch of tasks that the node has reported, until the profile takes it.
     pub switch: Option<Switch>,
+}
+
+/// The instruction that a CPU is about to run.
+#[derive(Clone, Copy)]
+pub struct Next {
+    pub pc: u64,
+    /// The distance to its address in the symbol table.
+    pub shift: u64,
+    pub function: u64,
+    pub is_inside_block: bool,
 }
 
 /// Connects to the node, if it has created the pipes. Returns whether it has.
@@ -88,41 +101,58 @@ fn slot(pc: u64) -> usize {
 }
 
 impl Probe {
-    /// Notes that the instruction at `pc` is about to run, and stops if a call has returned there.
+    /// Notes that `next` is about to run after the segment `last`. Stops if a call has returned there, or if a new call
+    /// may replace a watched one.
     #[inline(always)]
-    pub fn arrive(&mut self, pc: u64, is_inside_block: bool, arrival: impl FnOnce() -> Arrival) {
+    pub fn arrive(&mut self, last: &Segment, cursor: &Cursor, next: Next, goal: &Goal) {
+        let Next { pc, shift, function, is_inside_block } = next;
         self.is_inside_block = is_inside_block;
+        // A span and a turn start with an empty segment.
+        let is_resumed = cursor.exit == Exit::TrapReturn || last.sizes.is_empty();
         if !is_inside_block && self.filter[slot(pc)] > 0 {
-            self.check_return(pc, arrival());
+            let arrival = match is_resumed {
+                true => Arrival::Resumption(function),
+                false => Arrival::of(cursor, function, last.branches_to(pc, self.qemu.instruction_set), goal),
+            };
+            self.check_return(pc, arrival);
         }
-    }
-
-    /// Notes that the CPU has made a call with this return address, and stops if that may replace a watched call.
-    #[inline(always)]
-    pub fn call(&mut self, return_address: u64) {
-        if self.filter[slot(return_address)] > 0 {
-            self.check_call(Reason::Call, return_address);
-        }
-    }
-
-    /// Reports the last instruction before a trap at `icount`, if it may matter to a watch.
-    pub fn interrupt(&mut self, departure: Departure, icount: u64) {
-        let matters = match departure {
-            Departure::Call(pc) | Departure::Branch(pc) => self.register_at(pc).is_some(),
-            Departure::JumpInCaller(_) | Departure::From(_) => !self.watches.is_empty(),
-        };
-        if !matters {
+        if !matches!(goal, Goal::Calls(_)) {
             return;
         }
-        if let Departure::Call(pc) = departure {
-            self.interrupted_calls.insert(pc);
+        if cursor.exit == Exit::Call && self.filter[slot(last.end.get())] > 0 {
+            self.check_call(Reason::Call, last.end.get());
+        } else if is_resumed && [NO_FUNCTION, pc.wrapping_add(shift)].contains(&function) {
+            self.resume_call();
         }
-        self.stop(Reason::Interruption, departure.into_hit(RawHit::new(Kind::Point, icount, running(), 0)));
+    }
+
+    /// Reports the last instruction of a segment that a trap has followed at `icount`, if it may matter to a watch.
+    pub fn interrupt(&mut self, last: &Segment, icount: u64, goal: &Goal) {
+        if self.watches.is_empty() || last.sizes.is_empty() || !matches!(goal, Goal::Calls(_)) {
+            return;
+        }
+        let is_watched = |pc: &u64| self.register_at(*pc).is_some();
+        // The instruction before a watched address is a call, even if it is not recognized as one.
+        let call = Some(last.end.get()).filter(is_watched);
+        let mut departures = Vec::from_iter(call.map(Departure::Call));
+        if matches!(last.exit, Exit::Jump | Exit::Return) {
+            departures.extend(
+                last.direct_targets(self.qemu.instruction_set).filter(is_watched).map(Departure::Branch),
+            );
+            departures.push(Departure::from_function(last.function, last.exit, goal));
+        }
+        self.interrupted_calls.extend(call);
+        for departure in departures {
+            self.stop(
+                Reason::Interruption,
+                departure.into_hit(RawHit::new(Kind::Point, icount, running(), 0)),
+            );
+        }
     }
 
     /// Notes that a trap has ended where a call may lead, and stops if that call may replace a watched one.
     #[inline(never)]
-    pub fn resume_call(&mut self) {
+    fn resume_call(&mut self) {
         let mut calls = core::mem::take(&mut self.interrupted_calls);
         calls.retain(|pc| self.register_at(*pc).is_some());
         calls.iter().for_each(|pc| self.check_call(Reason::ResumedCall, *pc));
