@@ -121,7 +121,7 @@ impl Profiler {
         self.hits.push(machine, call??)
     }
 
-    /// Tells the probe how a hart has reached its next instruction.
+    /// Completes the calls that return to a hart's next instruction, or are replaced by it.
     fn arrive(&mut self, machine: &Machine, number: usize) {
         let Some(view) = machine.hart_view(number).filter(|_| self.hits.probe.is_some()) else { return };
         let pc = view.hart().pc;

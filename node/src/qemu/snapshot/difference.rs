@@ -90,7 +90,7 @@ pub(crate) fn filled_vlan_filters(a: &Root, b: &Root, source: &mut dyn BlockSour
     Ok(fields(a, source)?.into_iter().filter(is_filled).map(|(path, _)| path).collect())
 }
 
-/// Removes the interrupt requests from `found` in which `a` [has yet to poll](VmState::awaits_apic_poll) what `b` has found.
+/// Removes from `found` the interrupt requests that differ only by [a pending poll](VmState::awaits_apic_poll) in `a`.
 pub(crate) fn remove_pending_polls(
     found: &mut Difference,
     a: &Root,

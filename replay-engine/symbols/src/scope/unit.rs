@@ -146,7 +146,7 @@ impl<'a> Unit<'a> {
         Ok(found)
     }
 
-    /// Says what a name means, if it is in the scope with this index and an inner class or namespace may hide it. Compilers
+    /// Adds a note for a name in the scope with this index, if an inner class or namespace may hide it. Compilers
     /// omit unused constants and types, and Rust's omits every `const` and `use`.
     fn note_outer(&self, index: usize, name: &str, globals: &Globals) {
         let (inner, [owner, ..]) = self.scopes().split_at(index) else { return };
