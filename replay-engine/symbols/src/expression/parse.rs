@@ -1,6 +1,6 @@
 //! Parses an expression by recursive descent, and resolves its names on the way.
 
-use super::tokens::{self, is_name, next_token};
+use super::tokens::{self, is_name, next_token, sized_integer};
 use super::{Expression, ExpressionError, Notes, Operator, enumerations, invalid, rust};
 use crate::architecture::Architecture;
 use crate::types::{Namespace, Style, Type};
@@ -374,14 +374,4 @@ impl<'a> Parser<'a> {
 
 fn int(value: i32) -> Expression {
     Expression::constant(Type::INT, Value::of_integer(value))
-}
-
-/// Recognizes names such as `uint32_t` and `s8`, which work without debug information.
-fn sized_integer(name: &str) -> Option<Type> {
-    let bits = match name.strip_suffix("_t") {
-        Some(name) => name.strip_prefix("uint").or(name.strip_prefix("int"))?,
-        None => name.strip_prefix(['u', 's', 'i'])?,
-    };
-    let bytes = 1 << ["8", "16", "32", "64"].iter().position(|known| *known == bits)?;
-    Some(Type::integer(bytes, !name.starts_with('u'), Style::Decimal))
 }

@@ -33,11 +33,11 @@ pub(super) fn number(token: &str, word: u64) -> Result {
 /// Splits a type such as `u8` off the end of a number.
 fn split_suffix(token: &str, word: u64) -> Option<(&str, Type)> {
     let (digits, suffix) = token.split_at(token.find(['u', 'i'])?);
-    let bytes = match &suffix[1..] {
-        "size" => word,
-        bits => 1 << ["8", "16", "32", "64"].iter().position(|known| *known == bits)?,
+    let ty = match suffix {
+        "usize" | "isize" => Type::integer(word, suffix == "isize", Style::Decimal),
+        _ => tokens::sized_integer(suffix)?,
     };
-    Some((digits, Type::integer(bytes, suffix.starts_with('i'), Style::Decimal)))
+    Some((digits, ty))
 }
 
 /// Returns whether Rust takes a value for an integer, rather than for a `bool`.

@@ -85,6 +85,16 @@ pub(super) fn number(token: &str, word: u64) -> Result<Expression, ExpressionErr
     Ok(Expression::constant(ty, Value::of_integer(value)))
 }
 
+/// Recognizes names such as `uint32_t` and `s8`, which work without debug information.
+pub(super) fn sized_integer(name: &str) -> Option<Type> {
+    let bits = match name.strip_suffix("_t") {
+        Some(name) => name.strip_prefix("uint").or(name.strip_prefix("int"))?,
+        None => name.strip_prefix(['u', 's', 'i'])?,
+    };
+    let bytes = 1 << ["8", "16", "32", "64"].iter().position(|known| *known == bits)?;
+    Some(Type::integer(bytes, !name.starts_with('u'), Style::Decimal))
+}
+
 /// Decodes a string or a character. Single quotes around any other number of characters make a string too.
 pub(super) fn quoted(token: &str) -> Result<Expression, ExpressionError> {
     let (quote, mut rest) = token.as_bytes().split_at(1);
