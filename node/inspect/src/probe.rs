@@ -233,15 +233,13 @@ impl Probe {
 
     /// Notes that a trap has followed an instruction at `icount`, and has hidden its target.
     pub fn interrupt(&mut self, departure: Departure, icount: u64) {
+        let symbols = &self.plan.symbols.table;
+        self.interruptions.add(departure, icount, symbols);
         // 32-bit Arm can skip a call, and then continues at its return address.
-        let skipped = match departure {
-            Departure::Call(pc) if self.architecture_at(pc) == Some(Architecture::Arm) => {
-                Some(Departure::Branch(pc))
-            }
-            _ => None,
-        };
-        for departure in skipped.into_iter().chain([departure]) {
-            self.interruptions.add(departure, icount, &self.plan.symbols.table);
+        if let Departure::Call(pc) = departure
+            && self.architecture_at(pc) == Some(Architecture::Arm)
+        {
+            self.interruptions.add(Departure::Branch(pc), icount, symbols);
         }
     }
 
