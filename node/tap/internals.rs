@@ -105,6 +105,21 @@ functions! {
         replay_has_events() -> bool;
         qemu_clock_notify(c_int);
     }
+    /// The start of an idle period, and the clock on which QEMU measures it.
+    IdlePeriods {
+        icount_start_warp_timer();
+        cpu_disable_ticks();
+        cpu_enable_ticks();
+        qemu_notify_event();
+    }
+    /// The requests of the block layer's nodes. The last argument of `bdrv_drain_poll` excludes the nodes above the given one. It is
+    /// the third since QEMU 8.0. Before that, the third is a pointer that is only compared.
+    Requests {
+        bdrv_next_all_states(Opaque) -> Opaque;
+        bdrv_get_format_name(Opaque) -> *const c_char;
+        bdrv_has_blk(Opaque) -> bool;
+        bdrv_drain_poll(Opaque, usize, usize, usize) -> bool;
+    }
     /// The parts of the vCPU thread's loop. QEMU 7.2 ignores the last argument of `icount_prepare_for_run`.
     Cpus {
         bql_lock_impl or qemu_mutex_lock_iothread_impl(*const c_char, c_int);
@@ -222,6 +237,16 @@ pub struct Notifier {
     pub links: [Opaque; 2],
 }
 
+/// The start of `MainLoopPoll`, which the main loop passes to its notifiers.
+#[repr(C)]
+pub struct MainLoopPoll {
+    pub state: c_int,
+    pub timeout_ms: u32,
+}
+
+/// `MAIN_LOOP_POLL_FILL`, the state before the poll.
+pub const POLL_FILL: c_int = 0;
+
 /// `QEMUTimer`.
 #[repr(C)]
 pub struct Timer {
@@ -241,12 +266,14 @@ pub const EXTERNAL: c_int = 1;
 /// The time for which virtio-serial sets its timer after loading a snapshot.
 pub const SERIAL_DUE_AT: i64 = 1;
 
-/// The variable with the state of the clocks, and the indexes of two of its 64-bit words.
+/// The variable with the state of the clocks, and the indexes of three of its 64-bit words.
 pub const TIMERS_STATE: &CStr = c"timers_state";
 /// `qemu_icount_bias`, the part of the guest's time that instructions do not account for.
 pub const CLOCK_BIAS: usize = 5;
 /// `vm_clock_warp_start`, which is -1 outside an idle period.
 pub const PENDING_WARP: usize = 6;
+/// `cpu_clock_offset`, the difference between the virtual real-time clock and the host's.
+pub const CLOCK_OFFSET: usize = 7;
 /// The variable with the mode of icount, and its value for `shift=auto`.
 pub const USE_ICOUNT: &CStr = c"use_icount";
 pub const ADAPTIVE_ICOUNT: c_int = 2;

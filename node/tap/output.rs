@@ -6,6 +6,7 @@
 //!
 //! QEMU's replay lock guards all state in this module.
 
+use super::idle::skips;
 use super::internals::IoVec;
 use super::layout::{REPORT_BYTES, REPORT_END};
 use super::runtime::ReplayLocked;
@@ -112,6 +113,7 @@ pub fn report_write(kind: Kind, fd: c_int, bytes: &[u8]) {
 
 /// Reports a write of `bytes` bytes that begins with `start`.
 fn report_start(kind: Kind, fd: c_int, start: &[u8], bytes: usize, hash: impl FnOnce() -> u64) {
+    skips::note_activity();
     if bytes == start.len() {
         report(kind as u8, &[&[fd as u8], start]);
     } else {

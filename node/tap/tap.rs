@@ -436,7 +436,7 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     if is_recording() {
         budget::watch_shift();
         chaos::start();
-        idle::watch_events();
+        idle::watch();
         queued_events::start();
         monitor::intercept();
         debugger::watch();

@@ -10,10 +10,12 @@ use anyhow::{Context, Result, ensure};
 use heddle_cli::args::{BenchExec, Format};
 use heddle_cli::exit::OK;
 use std::io::{BufRead, BufReader};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 const QEMU: &str = "qemu-system-x86_64";
+const ARM_QEMU: &str = "qemu-system-arm";
 /// The pause before each run, in which the previous recording is sealed.
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -25,10 +27,31 @@ fn firmware() -> Vec<u8> {
     image
 }
 
+/// Returns a firmware for `mps2-an385` that sleeps through ten seconds of a 100 Hz tick, and exits through semihosting.
+fn sleeping_firmware() -> Vec<u8> {
+    let mut vectors = [0u32; 16];
+    vectors[0] = 0x2000_1000;
+    vectors[1] = 0x41;
+    vectors[15] = 0x69;
+    // ldr r0,=SYST_CSR; ldr r1,=reload; str r1,[r0,#4]; movs r1,#7; str r1,[r0]; ldr r2,=ticks
+    // 1: wfi; subs r2,#1; bne 1b; movs r0,#SYS_EXIT; ldr r1,=reason; bkpt 0xab
+    let code: [u16; 12] =
+        [0x4805, 0x4906, 0x6041, 0x2107, 0x6001, 0x4a05, 0xbf30, 0x3a01, 0xd1fc, 0x2018, 0x4903, 0xbeab];
+    // The four constants, and the tick's handler: bx lr
+    let rest: [u32; 5] = [0xe000_e010, 249_999, 1000, 0x2_0026, 0x4770];
+    [
+        vectors.map(u32::to_le_bytes).concat(),
+        code.map(u16::to_le_bytes).concat(),
+        rest.map(u32::to_le_bytes).concat(),
+    ]
+    .concat()
+}
+
 /// Runs the benchmark of the stand-ins.
 pub fn exec(command: &BenchExec, format: Format) -> Result<u8> {
     let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
     std::fs::write(dir.path().join("reset.bin"), firmware()).context("cannot write the guest")?;
+    std::fs::write(dir.path().join("sleep.bin"), sleeping_firmware()).context("cannot write the guest")?;
     // The command prints the path of its stand-in, and keeps `heddle exec` running until its input is closed.
     let mut exec = Command::new(crate::heddle())
         .args(["exec", "--strict", "--keep", "fail", "--", "sh", "-c", &format!("command -v {QEMU} && cat")])
@@ -55,14 +78,22 @@ pub fn exec(command: &BenchExec, format: Format) -> Result<u8> {
         "ms",
         "for information",
     );
-    for (name, line, peer, peer_line, target) in [
-        ("short guest", guest, "QEMU with rr=record", recorded_by_qemu.as_str(), "at most 300 ms more"),
-        ("query", "--version", "QEMU", "--version", "at most 20 ms more"),
+    let sleeper = "-M mps2-an385 -display none -serial stdio -semihosting -icount shift=6,align=off,sleep=off -kernel sleep.bin";
+    for (name, program, line, peer, peer_line, target) in [
+        ("short guest", QEMU, guest, "QEMU with rr=record", recorded_by_qemu.as_str(), "at most 300 ms more"),
+        ("query", QEMU, "--version", "QEMU", "--version", "at most 20 ms more"),
+        ("ten seconds of sleep, with sleep=off", ARM_QEMU, sleeper, "QEMU", sleeper, "<= 3"),
     ] {
+        let stand_in = Path::new(&stand_in).with_file_name(program);
+        if !stand_in.exists() {
+            eprintln!("leaving out \"{name}\": {program} is not on the PATH");
+            continue;
+        }
+        let stand_in = stand_in.to_string_lossy();
         let mut pairs = vec![];
         for _ in 0..command.runs {
             std::thread::sleep(PAUSE);
-            let theirs = milliseconds(QEMU, peer_line)?;
+            let theirs = milliseconds(program, peer_line)?;
             pairs.push((milliseconds(&stand_in, line)?, theirs));
         }
         rows.pairs(name, &pairs, peer, "ms", target);

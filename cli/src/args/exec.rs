@@ -1,6 +1,8 @@
 //! The arguments of `exec` and `shim`.
 
+use super::values;
 use clap::{Args as ClapArgs, ValueEnum};
+use heddle_proto::manifest::Sleep;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
@@ -24,6 +26,10 @@ pub struct StandInOptions {
     /// The CPUs take turns on one host thread. This works for x86_64, Arm and RISC-V.
     #[arg(long)]
     pub smp: bool,
+    /// Wait in real time while a guest is idle (on), or skip the idle time (off). The default follows each guest's
+    /// `-icount sleep=`.
+    #[arg(long, value_name = "MODE", value_parser = values::sleep())]
+    pub sleep: Option<Sleep>,
 }
 
 /// The arguments of `heddle exec`.

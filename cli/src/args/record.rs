@@ -5,6 +5,7 @@ use clap::builder::{NonEmptyStringValueParser, PossibleValue, PossibleValuesPars
 use clap::{Args as ClapArgs, Subcommand};
 use heddle_node::builtin::network::Netdev;
 use heddle_node::delivery::writer::KeepLength;
+use heddle_proto::manifest::Sleep;
 use heddle_proto::units::{parse_count, parse_size};
 use heddle_replay_engine::machine::MachineVersion;
 use std::path::PathBuf;
@@ -175,6 +176,10 @@ pub struct RecordQemu {
     /// keeps its sockets, cores and threads, and any other is replaced.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=HARTS_MAX))]
     pub smp: Option<u32>,
+    /// Wait in real time while the guest is idle (on), or skip the idle time (off). The default follows QEMU's
+    /// `-icount sleep=`.
+    #[arg(long, value_name = "MODE", value_parser = values::sleep())]
+    pub sleep: Option<Sleep>,
     /// Skip the final snapshot. Replays then compare the final RAM and registers, but not the devices.
     #[arg(long)]
     pub no_last_snapshot: bool,
@@ -189,7 +194,7 @@ pub struct RecordQemu {
     pub keep_if: String,
     /// Fail if a QEMU option cannot be recorded as given.
     ///
-    /// By default, Heddle replaces KVM, multiple CPUs, `-cpu host` and `sleep=off` with settings that it can record,
+    /// By default, Heddle replaces KVM, multiple CPUs and `-cpu host` with settings that it can record,
     /// and prints a note.
     ///
     /// This option also rejects `-no-shutdown`, and devices that do not replay, such as usb-ehci. It keeps a PC's
@@ -308,8 +313,8 @@ pub struct RecordBuiltin {
     #[arg(long, default_value_t = 3, value_name = "N", help_heading = MACHINE)]
     pub shift: u32,
     /// Wait in real time while the guest is idle (on), or skip the idle time (off).
-    #[arg(long, default_value = "on", value_name = "MODE", value_parser = ["on", "off"], help_heading = MACHINE)]
-    pub sleep: String,
+    #[arg(long, default_value = "on", value_name = "MODE", value_parser = values::sleep(), help_heading = MACHINE)]
+    pub sleep: Sleep,
 }
 
 impl Record {

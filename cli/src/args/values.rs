@@ -1,8 +1,10 @@
 //! Parsers for option values. They build on the size, count and duration parsers of [`heddle_proto::units`],
 //! and add limits.
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use heddle_node::delivery::writer::KeepLength;
 use heddle_node::guest::{InvalidPattern, Masks};
+use heddle_proto::manifest::Sleep;
 use heddle_proto::query::{InvalidMemory, MemoryBase, MemoryRef, parse_number};
 use heddle_proto::report::Reproducer;
 use heddle_proto::units::{self, UnitError};
@@ -133,6 +135,11 @@ pub fn keep_last(text: &str) -> Result<KeepLength, ValueError> {
 /// Parses a version of the built-in machine.
 pub fn machine_version(text: &str) -> Result<MachineVersion, ValueError> {
     text.parse().ok().and_then(MachineVersion::new).ok_or(ValueError::UnknownMachine)
+}
+
+/// Returns the parser of `--sleep`.
+pub fn sleep() -> impl TypedValueParser<Value = Sleep> {
+    PossibleValuesParser::new(["on", "off"]).map(|mode| if mode == "off" { Sleep::Off } else { Sleep::On })
 }
 
 /// Parses the number of bytes in each line of a signature file.

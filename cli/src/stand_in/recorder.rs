@@ -139,9 +139,13 @@ impl Recorder {
         let command = [&[self.script.qemu.display().to_string()], arguments].concat();
         let run_dir = self.script.run_dir.clone();
         let cpus = if self.script.settings.keeps_cpus { Cpus::AsGiven } else { Cpus::One };
+        let sleep = self.script.settings.sleep;
         let planning = move || {
             pending_writes::wait(run_dir.as_deref());
-            record::plan(&command, true, PlanMode::StandIn, cpus)
+            record::plan(
+                &command,
+                record::PlanOptions { infers_roles: true, mode: PlanMode::StandIn, cpus, sleep },
+            )
         };
         let planned = tokio::task::spawn_blocking(planning).await??;
         let plan = &planned.plan;

@@ -6,6 +6,7 @@ use crate::exit::{USAGE, coded};
 use crate::output::quoted;
 use anyhow::{Context, Result};
 use heddle_node::qemu::install::stand_in::{HEADER, is_stand_in};
+use heddle_proto::manifest::Sleep;
 use rustix::fs::Access;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -42,6 +43,8 @@ pub struct Settings {
     pub is_strict: bool,
     /// Whether a guest may have several CPUs.
     pub keeps_cpus: bool,
+    /// The treatment of idle time, or `None` to follow each guest's `-icount sleep=`.
+    pub sleep: Option<Sleep>,
     /// The variables that the recorder needs, even if the harness changes or clears the environment.
     pub environment: BTreeMap<String, String>,
     /// The QEMU programs at whose paths the harness finds stand-ins.
@@ -77,6 +80,7 @@ impl Settings {
             labels: parse_labels(&options.labels)?,
             is_strict: options.strict,
             keeps_cpus: options.smp,
+            sleep: options.sleep,
             ..Settings::default()
         })
     }
@@ -138,6 +142,7 @@ impl Script {
             let own = std::mem::replace(&mut script.settings, run);
             script.settings.is_strict |= own.is_strict;
             script.settings.keeps_cpus |= own.keeps_cpus;
+            script.settings.sleep = script.settings.sleep.or(own.sleep);
             for (key, value) in own.labels {
                 script.settings.labels.entry(key).or_insert(value);
             }

@@ -26,7 +26,7 @@ pub use chardev::EarlySockets;
 pub use image_format::format_warnings;
 pub(super) use manifest::prepare;
 pub use manifest::{NO_SHARED_FOLDERS, store_guest};
-pub use planned::{MissingFile, Planned, RejectedByQemu, plan};
+pub use planned::{MissingFile, PlanOptions, Planned, RejectedByQemu, plan};
 pub use source_locks::SourceLocks;
 pub use trap_loop::TrapLoopDetector;
 pub use write_back::{PendingWriteBack, WriteBack, WriteBackError};

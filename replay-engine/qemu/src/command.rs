@@ -8,6 +8,7 @@
 pub mod allowlist;
 mod boolean;
 mod channel;
+mod clocks;
 mod console;
 mod cpus;
 mod devices;
@@ -26,6 +27,7 @@ mod tested_devices;
 pub mod validity;
 
 pub use channel::{Address, Backend, Channel, OutputFile, Port, PortKind, Socket, StdinUse};
+pub use clocks::{SKIPS_IDLE_TIME, skips_idle_time};
 pub use console::{
     CONSOLE_FILE, GATE_FILE, chardevs_to_register, has_several_ports, has_virtio_serial, is_console_on_stdio,
     is_virtio_on_stdio,
@@ -41,6 +43,7 @@ pub use tested_devices::{TESTED_DEVICES, TestedDevices};
 use super::capabilities::{Capabilities, Quirk, REMOVED_FLAGS};
 use super::options::{DRIVE_LETTERS, DROPPED, FILES, FLAGS, HOST_ONLY, PLAIN, REFUSED, is_builtin_firmware};
 use allowlist::refusals;
+use heddle_proto::manifest::Sleep;
 use machine::memory;
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -91,6 +94,10 @@ pub struct Target<'a> {
     pub mode: PlanMode,
     /// The number of CPUs with which to record.
     pub cpus: Cpus,
+    /// The treatment of idle time, or `None` to follow `-icount sleep=`.
+    pub sleep: Option<Sleep>,
+    /// The time at which the guest starts.
+    pub unix_seconds: i64,
 }
 
 /// Specifies how to handle options that cannot be recorded as given.
@@ -112,7 +119,15 @@ pub enum PlanMode {
 impl<'a> Target<'a> {
     /// Describes a QEMU that has all options, for a guest with one CPU in adaptive mode.
     pub const fn new(version: &'a str, arch: &'a str) -> Target<'a> {
-        Target { arch, version, missing_options: &[], mode: PlanMode::Adaptive, cpus: Cpus::One }
+        Target {
+            arch,
+            version,
+            missing_options: &[],
+            mode: PlanMode::Adaptive,
+            cpus: Cpus::One,
+            sleep: None,
+            unix_seconds: 0,
+        }
     }
 
     fn is_x86(&self) -> bool {
@@ -179,6 +194,7 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
     let state_options = ["-loadvm", "-incoming", "--loadvm", "--incoming"];
     let has_saved_state = arguments.iter().any(|argument| state_options.contains(&argument.as_str()));
     let mut planner = Planner::new(target, machine::machine_type(arguments), has_saved_state);
+    planner.skips_idle_time = clocks::wants_skips(arguments, target);
     if let Some(argument) = arguments.iter().find(|argument| has_placeholder(argument)) {
         return Ok(refuse(
             argument,
@@ -290,6 +306,7 @@ struct Planner<'a> {
     legacy_nics: Vec<Vec<(String, String)>>,
     legacy_users: Vec<Vec<(String, String)>>,
     icount: Vec<(String, String)>,
+    skips_idle_time: bool,
     /// The values of the `-smp` options, if the guest may have several CPUs.
     topologies: Vec<String>,
     /// Whether the guest starts from a saved state, in which case the machine must match that state.
@@ -324,6 +341,7 @@ impl<'a> Planner<'a> {
             legacy_nics: vec![],
             legacy_users: vec![],
             icount: vec![],
+            skips_idle_time: false,
             topologies: vec![],
             has_saved_state,
             ide_taken: vec![],
@@ -541,13 +559,7 @@ impl<'a> Planner<'a> {
         if !has(&self.plan, "-nographic") && !has(&self.plan, "-display") {
             self.push("display", "none");
         }
-        if !self.icount.iter().any(|(key, _)| key == "shift") {
-            self.icount.insert(0, ("shift".into(), "auto".into()));
-        }
-        if !self.icount.iter().any(|(key, _)| key == "sleep") {
-            self.icount.push(("sleep".into(), "on".into()));
-        }
-        self.plan.icount = join(&self.icount);
+        self.finish_icount();
         for live in &mut self.plan.live {
             if let HostArgument::Replace(at, _) = live {
                 *at += self.cards.len();

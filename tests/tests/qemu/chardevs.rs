@@ -2,7 +2,7 @@
 
 use heddle_node::control::console::{Console, Watermarks};
 use heddle_node::qemu::install::builds::QemuBuild;
-use heddle_node::qemu::record::{QemuRequest, plan, record};
+use heddle_node::qemu::record::{PlanOptions, QemuRequest, plan, record};
 use heddle_qemu::command::PlanMode;
 use heddle_tests::stores::free_port;
 use heddle_tests::{
@@ -283,7 +283,7 @@ async fn stand_in_has_the_keys_of_nographic() {
     let request = QemuRequest {
         name: Some("keys".into()),
         labels: Default::default(),
-        planned: plan(&line, false, PlanMode::StandIn, Default::default()).unwrap(),
+        planned: plan(&line, PlanOptions { mode: PlanMode::StandIn, ..Default::default() }).unwrap(),
         snapshot_every: 0,
         last_snapshot: true,
         keep_last: None,

@@ -227,7 +227,7 @@ fn another_format_is_not_taken_for_raw() {
     let plan = |properties: &str, mode| {
         let drive = format!("file={},{properties}", site.path("other").display());
         let line = ["qemu-system-x86_64", "-display", "none", "-drive", drive.as_str()].map(String::from);
-        record::plan(&line, false, mode, Default::default()).map(drop)
+        record::plan(&line, record::PlanOptions { mode, ..Default::default() }).map(drop)
     };
     for format in ["vmdk", "vdi", "vpc", "qed"] {
         site.shell(&format!("qemu-img create -f {format} other 1M")).expect(0);

@@ -23,6 +23,7 @@ mod handover;
 mod hardware;
 mod heap;
 mod hunt;
+mod idle_time;
 mod keep_last;
 mod late_timers;
 mod loaded_timers;

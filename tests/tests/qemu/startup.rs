@@ -1,7 +1,7 @@
 //! Tests how Heddle finds QEMU and its firmware, and that a command runs only the QEMU that it needs.
 
 use heddle_node::qemu::install::discovery::find;
-use heddle_node::qemu::record::{MissingFile, plan};
+use heddle_node::qemu::record::{MissingFile, PlanOptions, plan};
 use heddle_qemu::command::PlanMode;
 use heddle_tests::{Child, CommandOutput, Embedded, multiboot, qemu_path, run};
 use std::io::Write;
@@ -234,7 +234,7 @@ fn unwritable_cache_is_skipped() {
 fn missing_input_has_its_own_error_type() {
     for option in ["-kernel", "-bios", "-hda"] {
         let line = [X86, option, "no-such-file"].map(String::from);
-        let error = plan(&line, false, PlanMode::StandIn, Default::default()).err().unwrap();
+        let error = plan(&line, PlanOptions { mode: PlanMode::StandIn, ..Default::default() }).err().unwrap();
         assert_eq!(error.downcast::<MissingFile>().unwrap().path, Path::new("no-such-file"));
     }
 }

@@ -227,12 +227,12 @@ pub(super) const TABLE: &[Entry] = &[
     // Record
     Entry {
         commands: "exec",
-        effective: "--label --strict --smp --keep --verify --qemu",
+        effective: "--label --strict --smp --sleep --keep --verify --qemu",
         rules: &[refuse("--output=wide", ALWAYS, "only `heddle get` has more columns")],
     },
     Entry {
         commands: "shim",
-        effective: "--label --strict --smp --qemu",
+        effective: "--label --strict --smp --sleep --qemu",
         rules: &[refuse("--output", ALWAYS, "it has no result to format")],
     },
     Entry {
@@ -261,7 +261,7 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "record qemu",
-        effective: "--no-last-snapshot --roles --keep-if --smp --strict --write-back",
+        effective: "--no-last-snapshot --roles --keep-if --smp --sleep --strict --write-back",
         rules: &[refuse(
             "--write-shared",
             mode("without --repeat", "!--repeat"),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use heddle_node::builtin::record::{BadRequest, NamedFile, RecordRequest};
 use heddle_node::files::disk_image::DiskImage;
 use heddle_node::files::input_file::{self, kernel};
-use heddle_proto::manifest::{MachineSpec, Positions, Sleep};
+use heddle_proto::manifest::{MachineSpec, Positions};
 use heddle_replay_engine::guest;
 use heddle_replay_engine::machine::SECTOR;
 use heddle_replay_engine::machine::loader::{self, Images};
@@ -81,7 +81,7 @@ pub(super) fn request(command: &RecordBuiltin, outbox_dir: PathBuf) -> Result<Re
         harts: command.harts,
         memory_bytes: memory(command, is_bundled),
         shift: command.shift,
-        sleep: if command.sleep == "off" { Sleep::Off } else { Sleep::On },
+        sleep: command.sleep,
         bios: file(&command.bios)?,
         kernel,
         initrd: file(&command.initrd)?,

@@ -10,10 +10,10 @@ use crate::output::{self, counted, grouped, plain};
 use anyhow::Result;
 use heddle_node::files::input_file;
 use heddle_node::qemu::log_file::{self, LogImport};
-use heddle_node::qemu::record::plan;
+use heddle_node::qemu::record::{PlanOptions, plan};
 use heddle_node::transfer::recovery::{self, Outcome};
 use heddle_proto::RecordingId;
-use heddle_qemu::command::{Cpus, PlanMode};
+use heddle_qemu::command::PlanMode;
 use std::path::{Path, PathBuf};
 
 /// Runs `heddle import`. A bad file does not stop the others, and the first one decides the exit code.
@@ -119,10 +119,10 @@ async fn import_log(cluster: &Cluster, command: Import) -> Result<RecordingId> {
     input_file::check_finite(&path)?;
     let log = std::fs::read(&path).map_err(io_error)?;
     let arguments = command.command;
-    let planned =
-        tokio::task::spawn_blocking(move || plan(&arguments, true, PlanMode::ExistingLog, Cpus::One))
-            .await?
-            .map_err(|error| qemu_plan_error(&error))?;
+    let options = PlanOptions { infers_roles: true, mode: PlanMode::ExistingLog, ..PlanOptions::default() };
+    let planned = tokio::task::spawn_blocking(move || plan(&arguments, options))
+        .await?
+        .map_err(|error| qemu_plan_error(&error))?;
     let import = LogImport { name: command.name, labels: parse_labels(&command.labels)?, planned, log };
     let done =
         log_file::import(&cluster.store, import, &cluster.outbox_dir).await.map_err(

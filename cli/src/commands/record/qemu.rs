@@ -9,7 +9,7 @@ use anyhow::Result;
 use heddle_node::delivery::DiskWrites;
 use heddle_node::host::user_settings;
 use heddle_node::qemu::install::discovery;
-use heddle_node::qemu::record::{Caller, NO_SHARED_FOLDERS, QemuRequest, store_guest};
+use heddle_node::qemu::record::{Caller, NO_SHARED_FOLDERS, PlanOptions, QemuRequest, store_guest};
 use heddle_proto::RecordingId;
 use heddle_qemu::command::{Cpus, PlanMode, has_shared_folders, is_console_on_stdio};
 use heddle_qemu::query::is_query;
@@ -44,10 +44,13 @@ pub(super) async fn request(
     let is_first = is_first && !command.common.quiet;
     let prints_notes = is_first && !output::is_machine_readable(format);
     let arguments = command.command.clone();
-    let by_rule = command.roles == "by-rule";
-    let manner = if command.strict { PlanMode::Strict } else { PlanMode::Adaptive };
-    let cpus = command.smp.map_or(Cpus::One, Cpus::Exactly);
-    let plan = move || heddle_node::qemu::record::plan(&arguments, by_rule, manner, cpus);
+    let options = PlanOptions {
+        infers_roles: command.roles == "by-rule",
+        mode: if command.strict { PlanMode::Strict } else { PlanMode::Adaptive },
+        cpus: command.smp.map_or(Cpus::One, Cpus::Exactly),
+        sleep: command.sleep,
+    };
+    let plan = move || heddle_node::qemu::record::plan(&arguments, options);
     let mut planned = tokio::task::spawn_blocking(plan).await?.map_err(|error| qemu_plan_error(&error))?;
     if command.common.on_cluster && has_shared_folders(&planned.plan.arguments) {
         return Err(coded(USAGE, NO_SHARED_FOLDERS));

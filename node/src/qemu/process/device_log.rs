@@ -11,13 +11,13 @@ use crate::error::Unsupported;
 use crate::qemu::process::Launch;
 use crate::qemu::process::disk_server::DiskServer;
 use crate::qemu::process::ring::{
-    ENTROPY, MEMORY_TAGS, MONITOR_STDIN, NVME, Ring, SHARED_FOLDERS, VIRTIO_STDIN,
+    ENTROPY, MEMORY_TAGS, MONITOR_STDIN, NVME, Ring, SHARED_FOLDERS, TapMode, VIRTIO_STDIN,
 };
 use anyhow::Result;
 use heddle_proto::qemu::{QemuSpec, RoleSource, cpu_count};
 use heddle_qemu::capabilities::{Capabilities, Quirk};
 use heddle_qemu::command::{
-    has_entropy_source, has_fixed_tag_seed, has_nvme, has_shared_folders, is_virtio_on_stdio,
+    has_entropy_source, has_fixed_tag_seed, has_nvme, has_shared_folders, is_virtio_on_stdio, skips_idle_time,
 };
 use std::sync::Once;
 
@@ -63,6 +63,9 @@ pub(super) fn configure(launch: &Launch, ring: &Ring) -> Result<()> {
         return Err(Unsupported(format!("cannot run {cpus} CPUs, because {NO_FUNCTIONS}")).into());
     }
     ring.set_has_condition_code(launch.icount.starts_with(CONDITION_CODE_MARK))?;
+    if launch.mode == TapMode::Record && skips_idle_time(launch.icount) {
+        ring.skip_idle_time()?;
+    }
     ring.set_cpus(cpus, launch.running_cpu)?;
     ring.drop_packets_at(launch.drops_packets_at)?;
     ring.set_served_disks(launch.disks.map_or(0, DiskServer::count))?;

@@ -373,6 +373,21 @@ impl Ring {
         self.set(at!(has_condition_code), is_marked.into())
     }
 
+    /// Makes the tap skip the guest's idle time.
+    pub(super) fn skip_idle_time(&self) -> Result<()> {
+        self.set(at!(skips_idle_time), 1)
+    }
+
+    /// Returns whether the tap skips the guest's idle time.
+    pub(crate) fn skips_idle_time(&self) -> Result<bool> {
+        Ok(self.read_u64(at!(skips_idle_time))? != 0)
+    }
+
+    /// Tells the tap how many of the guest's ports have input that QEMU has not read.
+    pub(crate) fn set_ports_with_input(&self, count: u64) -> Result<()> {
+        self.set(at!(ports_with_input), count)
+    }
+
     /// Returns whether the tap registers the guest's devices with `chardev=` for record/replay.
     pub fn registers_chardevs(&self) -> Result<bool> {
         Ok(self.read_u64(at!(registers_chardevs))? != 0)

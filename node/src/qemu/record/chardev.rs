@@ -280,10 +280,12 @@ impl Shared {
         let is_unlogged =
             matches!(port.kind, PortKind::Device | PortKind::Virtio) && !self.logs_devices.wait();
         let mut paced = (port.kind.is_guest() && !is_unlogged).then(|| self.pacer.add(pipe.clone(), port));
-        for (number, bytes) in queue.iter().map_while(std::convert::identity).enumerate() {
-            if self.ending.has_ended() {
-                return;
-            }
+        for number in 0u64.. {
+            let next = queue.try_recv().or_else(|_| {
+                paced.iter_mut().for_each(|paced| paced.set_has_input(false));
+                queue.recv()
+            });
+            let Some(bytes) = next.ok().flatten().filter(|_| !self.ending.has_ended()) else { return };
             let rest = paced.as_mut().map_or(&bytes[..], |paced| paced.send(&bytes));
             // A client that has closed its end must stay connected until the guest has taken its input.
             paced.iter().for_each(|paced| paced.wait_until_read(|| queued.load(Ordering::Relaxed) > 1));

@@ -38,10 +38,12 @@ pub(crate) struct InputProgress {
     pub(crate) has_ended: Arc<AtomicBool>,
     /// The ring, once QEMU has started. The writer reads the tap's flags about input from it directly, because the driver
     /// can be stuck waiting for QEMU's monitor while a semihosting guest waits for input.
-    pub(super) ring: Arc<OnceLock<Ring>>,
+    ring: Arc<OnceLock<Ring>>,
     /// Set when QEMU has stopped logging input, and delivers it at once.
     pub(super) is_unlogged: Arc<AtomicBool>,
     is_typing: Arc<AtomicBool>,
+    /// The number of ports that have input which QEMU has not read.
+    ports_with_input: Arc<Mutex<u64>>,
     /// Set when a device with `chardev=` has got input that QEMU does not log.
     pub(super) has_bypassed_log: Arc<AtomicBool>,
     ring_path: PathBuf,
@@ -52,6 +54,19 @@ pub(crate) struct InputProgress {
 impl InputProgress {
     pub(super) fn new(is_plain: bool, ring_path: PathBuf) -> InputProgress {
         InputProgress { is_plain, ring_path, ..InputProgress::default() }
+    }
+
+    /// Notes that QEMU has started with this ring.
+    pub(super) fn attach(&self, ring: Ring) {
+        let _ = self.ring.set(ring);
+        self.count_ports_with_input(0);
+    }
+
+    /// Changes the number of ports with input, and tells the tap, which must not skip idle time between two bytes.
+    fn count_ports_with_input(&self, change: i64) {
+        let mut count = self.ports_with_input.lock();
+        *count = count.saturating_add_signed(change);
+        let _ = self.ring.get().map(|ring| ring.set_ports_with_input(*count));
     }
 
     /// Notes that input is about to bypass the log. Unlinks the ring, so that crash recovery cannot add the later events.
@@ -108,6 +123,7 @@ impl Pacer {
             is_stdin: port.pipe.is_none(),
             is_virtio: port.kind == PortKind::Virtio,
             bypassed_at: None,
+            has_input: false,
         }
     }
 
@@ -141,12 +157,21 @@ pub(super) struct PacedPipe<'a> {
     is_virtio: bool,
     /// The number of logged bytes when a byte last bypassed the log. Waiting is useless while that number stays.
     bypassed_at: Option<u64>,
+    has_input: bool,
 }
 
 impl PacedPipe<'_> {
+    /// Notes whether the port has input that QEMU has not read.
+    pub(super) fn set_has_input(&mut self, has_input: bool) {
+        if std::mem::replace(&mut self.has_input, has_input) != has_input {
+            self.pacer.progress.count_ports_with_input(if has_input { 1 } else { -1 });
+        }
+    }
+
     /// Sends `bytes`, and returns when they are in the log, or in a pipe that the tap paces, or when QEMU has exited.
     /// If pacing ends meanwhile, returns the bytes that the caller must write itself.
     pub(super) fn send<'b>(&mut self, mut bytes: &'b [u8]) -> &'b [u8] {
+        self.set_has_input(true);
         while !bytes.is_empty() && self.is_paced() {
             let sent = if self.is_paced_by_tap() {
                 self.send_buffer(bytes)
@@ -218,6 +243,7 @@ impl PacedPipe<'_> {
 
 impl Drop for PacedPipe<'_> {
     fn drop(&mut self) {
+        self.set_has_input(false);
         let logged = self.pacer.logged();
         let mut pipes = self.pacer.pipes.lock();
         pipes.all.retain(|pipe| !Arc::ptr_eq(pipe, &self.pipe));

@@ -17,11 +17,13 @@ use crate::qemu::record::initial_state;
 use crate::qemu::record::source_locks::SourceLocks;
 use crate::qemu::self_test::SelfTest;
 use anyhow::{Context, Result, bail, ensure};
+use heddle_link::clock::unix_ms;
 use heddle_link::temporary::Temporary;
-use heddle_proto::manifest::HARTS_MAX;
+use heddle_proto::manifest::{HARTS_MAX, Sleep};
 use heddle_proto::qemu::cpu_count;
 use heddle_qemu::command::{
-    self, Cpus, HostArgument, Plan, PlanMode, Refusals, Refused, StateSource, Target, has_network, validity,
+    self, Cpus, HostArgument, Plan, PlanMode, Refusals, Refused, SKIPS_IDLE_TIME, StateSource, Target,
+    has_network, skips_idle_time, validity,
 };
 use std::io::ErrorKind;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -55,20 +57,33 @@ pub struct MissingFile {
 #[error("QEMU rejects this command line")]
 pub struct RejectedByQemu;
 
-/// Parses and validates a QEMU command line, before the guest runs or anything is stored. `infer_roles`
-/// allows a QEMU that does not load the tap, whose thread roles must be inferred from the log.
-pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode, cpus: Cpus) -> Result<Planned> {
+/// The user's choices for a recording that are not on QEMU's command line.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PlanOptions {
+    /// Whether to allow a QEMU that does not load the tap, whose thread roles must be inferred from the log.
+    pub infers_roles: bool,
+    /// How to handle options that cannot be recorded as given.
+    pub mode: PlanMode,
+    /// The number of CPUs with which to record.
+    pub cpus: Cpus,
+    /// The treatment of idle time, or `None` to follow `-icount sleep=`.
+    pub sleep: Option<Sleep>,
+}
+
+/// Parses and validates a QEMU command line, before the guest runs or anything is stored.
+pub fn plan(command: &[String], options: PlanOptions) -> Result<Planned> {
+    let plan_mode = options.mode;
     let (program, arguments) = command.split_first().context("the command line is empty")?;
     let build = QemuBuild::probe(Path::new(program))?;
     ensure_supported(&build, "record")?;
     ensure!(
-        build.is_tapped || infer_roles,
+        build.is_tapped || options.infers_roles,
         "{} does not load Heddle's tap library, so its thread roles cannot be observed; for a static, \
          musl or set-uid QEMU, pass --roles infer to infer them from the log",
         build.program.display()
     );
     admit(&build)?;
-    let mut plan = plan_with_cpus(&build, arguments, plan_mode, cpus)?;
+    let mut plan = plan_for_build(&build, arguments, options)?;
     plan.choose_identifiers(rand::random);
     check_semihosting(&plan.arguments, &build.arch, build.is_tapped)?;
     for device in driven_devices(&plan.arguments) {
@@ -149,9 +164,10 @@ fn warn_about_failed_checks(build: &QemuBuild, plan: &mut Plan) {
     }
 }
 
-/// Plans a command line. Falls back to one CPU if the build cannot record more.
-fn plan_with_cpus(build: &QemuBuild, arguments: &[String], mode: PlanMode, cpus: Cpus) -> Result<Plan> {
-    let target = Target { mode, cpus, ..build.target() };
+/// Plans a command line. Falls back to one CPU, or to real idle time, if the build can do no better.
+fn plan_for_build(build: &QemuBuild, arguments: &[String], options: PlanOptions) -> Result<Plan> {
+    let PlanOptions { mode, cpus, sleep, .. } = options;
+    let target = Target { mode, cpus, sleep, unix_seconds: (unix_ms() / 1000) as i64, ..build.target() };
     let mut plan = command::plan(arguments, target)?;
     let count = cpu_count(&plan.arguments);
     if count > 1
@@ -162,6 +178,13 @@ fn plan_with_cpus(build: &QemuBuild, arguments: &[String], mode: PlanMode, cpus:
         }
         plan = command::plan(arguments, Target { cpus: Cpus::OnlyOne, ..target })?;
         plan.warnings.push(format!("the guest runs on one CPU instead of {count}: {reason}"));
+    }
+    if skips_idle_time(&plan.icount) && !build.has_symbols {
+        if mode == PlanMode::Strict {
+            bail!(Refusals::from(Refused { option: "sleep=off".into(), reason: NO_FUNCTIONS.into() }));
+        }
+        plan.icount = plan.icount.replace(SKIPS_IDLE_TIME, "");
+        plan.warnings.push(format!("idle time passes in real time, because {NO_FUNCTIONS}"));
     }
     if cpus != Cpus::One && !plan.arguments.iter().any(|argument| argument == "-smp") {
         add_cpus_of_board(build, &mut plan, cpus)?;

@@ -19,7 +19,7 @@ use anyhow::{Context, Result};
 use heddle_proto::Manifest;
 use heddle_proto::clock::fixed_shift;
 use heddle_proto::qemu::QemuSpec;
-use heddle_qemu::command::{Port, has_network};
+use heddle_qemu::command::{Port, has_network, skips_idle_time};
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -35,6 +35,7 @@ const SUSPENDED: &str =
     "the guest suspended itself, and QEMU does not log a wake-up, so the recording may not replay past one";
 const RUNS_TIMERS: &str = "Heddle cannot pause this QEMU's timers, so with shift=auto a snapshot can make the log unreplayable; \
                            use a fixed shift such as -icount shift=3";
+const SLEEPS: &str = "idle time has passed in real time, because Heddle cannot move this QEMU's clock";
 const RESIZED: &str =
     "block_resize changed the size of a disk, so the recording may not replay past that command";
 const COMMITTED: &str = "the recording has no snapshots after the monitor command commit";
@@ -122,7 +123,7 @@ impl PreparedRun {
             // through do not, so the indexes would not match. The file stays usable while it is open.
             let _ = std::fs::remove_file(&self.ring);
         }
-        let _ = driver.input_progress.ring.set(process.ring.try_clone()?);
+        driver.input_progress.attach(process.ring.try_clone()?);
         let mut output = relay.attach(&process)?;
         let printer = std::thread::spawn(move || {
             let mut buffer = vec![0; CONSOLE_BYTES];
@@ -213,6 +214,11 @@ fn missing_workarounds(build: &QemuBuild, spec: &QemuSpec, ring: &Ring) -> Vec<S
     }
     let runs_timers = fixed_shift(&spec.icount).is_none() && ring.holds_timers().is_ok_and(|holds| !holds);
     let drops_packets = has_network(&spec.arguments) && ring.keeps_packets().is_ok_and(|keeps| !keeps);
-    let warnings = [runs_timers.then_some(RUNS_TIMERS), drops_packets.then_some(DROPS_PACKETS)];
+    let sleeps = skips_idle_time(&spec.icount) && ring.skips_idle_time().is_ok_and(|skips| !skips);
+    let warnings = [
+        runs_timers.then_some(RUNS_TIMERS),
+        drops_packets.then_some(DROPS_PACKETS),
+        sleeps.then_some(SLEEPS),
+    ];
     warnings.into_iter().flatten().map(String::from).collect()
 }

@@ -147,7 +147,6 @@ fn changed_options_are_noted_or_rejected_in_strict_mode() {
         ("-M pc,accel=kvm,kernel_irqchip=on", "-machine pc", "kvm"),
         ("-accel kvm", "", "-accel"),
         ("-snapshot", "", "-snapshot"),
-        ("-icount shift=5,sleep=off", "", "sleep"),
         ("-display gtk", "-display none", "gtk"),
         ("-monitor stdio", "-monitor none", "stdio"),
     ] {

@@ -27,6 +27,7 @@ pub enum Activity {
     Jitter,
     /// A harness stops and resumes the guest through the monitor.
     Pauses,
+    SleepOff,
 }
 
 /// The way in which a run ends. `guest/main.c` has the same order.
@@ -97,12 +98,17 @@ impl Case {
         if activities.contains(&Pauses) && !activities.contains(&Input) {
             activities.push(Input);
         }
+        let shift = SHIFTS[random.random_range(0..SHIFTS.len())];
+        let snapshots = [Snapshots::None, Snapshots::Last, Snapshots::Periodic][random.random_range(0..3)];
+        if activities.contains(&Idle) && random.random_bool(0.5) {
+            activities.push(SleepOff);
+        }
         Case {
             seed,
             board,
             installation: seed as usize / boards.len() % installations,
-            shift: SHIFTS[random.random_range(0..SHIFTS.len())],
-            snapshots: [Snapshots::None, Snapshots::Last, Snapshots::Periodic][random.random_range(0..3)],
+            shift,
+            snapshots,
             activities,
             ending,
         }
@@ -127,6 +133,7 @@ impl Case {
             (self.snapshots == Snapshots::Periodic, &format!("--snapshot-every {interval}")),
             (self.has(Activity::TwoCpus), "--smp 2"),
             (self.has(Activity::Hpet), "--strict"),
+            (self.has(Activity::SleepOff), "--sleep off"),
             (self.has(Activity::Chaos), &format!("--chaos={}", self.seed)),
             (self.has(Activity::Input) && self.has(Activity::Chaos), "--prompt ready"),
             (self.ending == Ending::Until, "--until done"),

@@ -135,6 +135,10 @@ pub struct Header {
     pub disk_reads_started: AtomicU64,
     /// Tap: the number of those reads that have ended.
     pub disk_reads_ended: AtomicU64,
+    /// Node: whether the tap must skip the guest's idle time. The tap clears this if it cannot.
+    pub skips_idle_time: AtomicU64,
+    /// Node: the number of the guest's ports for which it has input that QEMU has not read.
+    pub ports_with_input: AtomicU64,
 }
 
 /// The named pipes in QEMU's working directory that carry each [`DiskRequest`], and its reply.
