@@ -4,6 +4,7 @@
 //! that arrive later, in monitor commands and semihosting requests, are the user's. The node names the directory in
 //! `HEDDLE_TAP_DIRECTORY`.
 
+use super::exported::symbol;
 use super::libc::open64;
 use super::{IOTHREAD, getenv, thread, unsetenv};
 use core::ffi::{CStr, c_char, c_int, c_void};
@@ -12,11 +13,15 @@ use core::sync::atomic::{AtomicI32, AtomicPtr, Ordering};
 
 unsafe extern "C" {
     fn access(path: *const c_char, mode: c_int) -> c_int;
+    fn snprintf(to: *mut c_char, bytes: usize, format: *const c_char, ...) -> c_int;
     fn fchdir(fd: c_int) -> c_int;
     fn openat(directory: c_int, path: *const c_char, flags: c_int, ...) -> c_int;
 }
 
 const VARIABLE: &CStr = c"HEDDLE_TAP_DIRECTORY";
+/// `O_RDONLY`, and `O_WRONLY | O_CREAT | O_TRUNC`.
+pub const READ: c_int = 0;
+pub const CREATE: c_int = 0o1101;
 const AT_FDCWD: c_int = -100;
 const F_OK: c_int = 0;
 /// `O_WRONLY | O_RDWR | O_CREAT`.
@@ -59,6 +64,17 @@ pub unsafe fn open_in_scratch(name: *const c_char, flags: c_int) -> Option<c_int
     let scratch = Some(SCRATCH.load(Ordering::Relaxed)).filter(|fd| *fd >= 0).unwrap_or(AT_FDCWD);
     // SAFETY: the caller passes a NUL-terminated name.
     Some(unsafe { openat(scratch, name, flags, 0o600) }).filter(|fd| *fd >= 0)
+}
+
+/// Opens the file `KIND-ICOUNT-LOG_OFFSET` of the scratch directory, which belongs to the state that QEMU is saving or has loaded.
+pub fn open_for_state(kind: &CStr, log_offset: u64, flags: c_int) -> Option<c_int> {
+    let mut name = [0; 64];
+    // SAFETY: this is the function's type. The arguments match the format, and the name ends with a NUL.
+    unsafe {
+        let icount = symbol::<extern "C" fn() -> u64>(c"replay_get_current_icount")?();
+        snprintf(name.as_mut_ptr(), name.len(), c"%s-%lu-%lu".as_ptr(), kind.as_ptr(), icount, log_offset);
+        open_in_scratch(name.as_ptr(), flags)
+    }
 }
 
 /// Opens `path` in the scratch directory if it names one of the guest's files there, such as `file0`, because some

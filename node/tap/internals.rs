@@ -149,6 +149,16 @@ functions! {
     ExitRequests {
         qemu_process_cpu_events(Opaque);
     }
+    /// What `riscv.rs` needs. Before QEMU 11.1, the floating-point flags are as wide as a register.
+    RiscV {
+        riscv_cpu_get_fflags(Opaque) -> u8;
+        riscv_cpu_set_fflags(Opaque, u64);
+        riscv_cpu_gdb_write_register(Opaque, *const u8, c_int) -> c_int;
+        object_resolve_path_type(*const c_char, *const c_char, Opaque) -> Opaque;
+        object_class_by_name(*const c_char) -> Opaque;
+        qdev_get_vmsd(Opaque) -> Opaque;
+        timer_del(*mut Timer);
+    }
     /// The main loop's deferred work. QEMU 7.2 ignores the last argument of `qemu_bh_new_full`.
     BottomHalves {
         qemu_bh_new_full(Callback, Opaque, *const c_char, Opaque) -> *mut BottomHalf;
@@ -251,7 +261,7 @@ pub const POLL_FILL: c_int = 0;
 #[repr(C)]
 pub struct Timer {
     pub expire_time: i64,
-    list: Opaque,
+    pub list: Opaque,
     pub callback: Option<Callback>,
     pub opaque: Opaque,
     pub next: *mut Timer,
@@ -390,6 +400,24 @@ pub const WRITE: usize = 1;
 pub const NVME_REGION: &CStr = c"nvme[0]";
 /// The bottom halves of an NVMe controller, each with the offset of the queue's number in its argument.
 pub const NVME_WORK: [(&CStr, usize); 2] = [(c"nvme_process_sq", 8), (c"nvme_post_cqes", 10)];
+
+/// The number of words of a `RISCVCPU` among which its registers and the pointers to its timers lie.
+pub const HART_WORDS: usize = 8192;
+/// The type of RISC-V's timer device, and the name of its memory region.
+pub const ACLINT_TYPE: &CStr = c"riscv.aclint.mtimer";
+pub const ACLINT_REGION: &CStr = c"riscv.aclint.mtimer[0]";
+/// The same for the RTC.
+pub const RTC_TYPE: &CStr = c"goldfish_rtc";
+pub const RTC_REGION: &CStr = c"goldfish_rtc[0]";
+pub const RTC_ALARM_STATUS: u64 = 0x18;
+/// The version of the RTC's state whose `post_load` only sets the alarm.
+pub const RTC_VERSION: c_int = 3;
+/// The number of words of a `DeviceClass` among which `vmsd` lies.
+pub const CLASS_WORDS: usize = 32;
+/// An upper bound for the size in words of `VMStateDescription`, and the index of its first callback. The RTC has none before
+/// `post_load`.
+pub const DESCRIPTION_WORDS: usize = 24;
+pub const FIRST_CALLBACK: usize = 3;
 
 /// `Event`, an asynchronous event.
 #[repr(C)]

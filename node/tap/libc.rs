@@ -13,6 +13,11 @@ pub fn close(fd: c_int) -> c_int {
     next!(c"close", fn(c_int) -> c_int, fd)
 }
 
+/// Writes `bytes` bytes, which must be readable at `from`.
+pub unsafe fn pwrite64(fd: c_int, from: *const u8, bytes: usize, offset: i64) -> isize {
+    next!(c"pwrite64", fn(c_int, *const u8, usize, i64) -> isize, fd, from, bytes, offset)
+}
+
 pub fn lseek64(fd: c_int, offset: i64, whence: c_int) -> i64 {
     next!(c"lseek64", fn(c_int, i64, c_int) -> i64, fd, offset, whence)
 }

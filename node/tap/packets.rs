@@ -15,29 +15,23 @@
 //!
 //! QEMU's main thread makes all calls, while the vCPU is paused.
 
+use super::directory::{CREATE, READ, open_for_state};
+use super::disks::pread64;
 use super::exported::{around_stop_and_start, symbol};
+use super::header;
 use super::internals::{
     CARD, IoVec, NetClient, NetQueue, Opaque, PACKET_BYTES_MAX, Packet, RECEIVE_DISABLED,
 };
-use super::libc::close;
+use super::libc::{close, pwrite64};
 use super::runtime::{ReplayLocked, SetOnce, fail};
-use super::{directory, header};
-use core::ffi::{c_char, c_int, c_uint};
+use core::ffi::{CStr, c_char, c_int, c_uint};
 use core::mem::replace;
 use core::ptr::{null, null_mut};
 use core::sync::atomic::{AtomicU64, Ordering};
 
-unsafe extern "C" {
-    fn snprintf(to: *mut c_char, bytes: usize, format: *const c_char, ...) -> c_int;
-    fn pread64(fd: c_int, to: *mut u8, bytes: usize, offset: usize) -> isize;
-    fn pwrite64(fd: c_int, from: *const u8, bytes: usize, offset: usize) -> isize;
-}
-
 /// The greatest number of cards and their backends.
 const CLIENTS_MAX: usize = 1024;
-/// `O_RDONLY`, and `O_WRONLY | O_CREAT | O_TRUNC`.
-const READ: c_int = 0;
-const CREATE: c_int = 0o1101;
+const FILE: &CStr = c"packets";
 const END: Head = [[0xff; 4]; 4];
 
 /// The numbers before a packet's data.
@@ -93,7 +87,7 @@ extern "C" fn toggle_hiding(_: Opaque, _is_running: bool, _state: c_int) {
 pub fn state_saved(log_offset: u64) {
     let Some(qemu) = QEMU.get() else { return };
     qemu.finish_loading();
-    if let Some(fd) = qemu.cards().next().and_then(|_| qemu.open(log_offset, CREATE)) {
+    if let Some(fd) = qemu.cards().next().and_then(|_| open_for_state(FILE, log_offset, CREATE)) {
         // A full disk must not end the recording. The file then lacks its end, so the node rejects the snapshot.
         qemu.write_packets(fd);
         close(fd);
@@ -128,18 +122,9 @@ impl Qemu {
         })
     }
 
-    fn open(&self, log_offset: u64, flags: c_int) -> Option<c_int> {
-        let mut name = [0; 64];
-        // SAFETY: the arguments match the format, and the name ends with a NUL.
-        unsafe {
-            snprintf(name.as_mut_ptr(), name.len(), c"packets-%lu-%lu".as_ptr(), (self.icount)(), log_offset);
-            directory::open_in_scratch(name.as_ptr(), flags)
-        }
-    }
-
     fn finish_loading(&self) {
         if let log_offset @ 1.. = LOADED_AT.swap(0, Ordering::Relaxed)
-            && let Some(fd) = self.open(log_offset, READ)
+            && let Some(fd) = open_for_state(FILE, log_offset, READ)
         {
             self.read_packets(fd).unwrap_or_else(|| fail("the snapshot's network packets are damaged"));
             close(fd);
@@ -151,7 +136,7 @@ impl Qemu {
         // SAFETY: the lists are QEMU's, and each packet's data follows it.
         unsafe {
             let mut write = |from: *const u8, bytes: usize| {
-                (pwrite64(fd, from, bytes, offset) == bytes as isize).then(|| offset += bytes)
+                (pwrite64(fd, from, bytes, offset) == bytes as isize).then(|| offset += bytes as i64)
             };
             for (number, card) in (0..).zip(self.cards()) {
                 if (*card).flags & RECEIVE_DISABLED != 0 {
@@ -174,7 +159,7 @@ impl Qemu {
         let mut read = |to: &mut [u8]| {
             // SAFETY: the length is that of the buffer.
             let bytes = unsafe { pread64(fd, to.as_mut_ptr(), to.len(), offset) };
-            (bytes == to.len() as isize).then(|| offset += to.len())
+            (bytes == to.len() as isize).then(|| offset += to.len() as i64)
         };
         let mut buffer = [0; PACKET_BYTES_MAX];
         loop {

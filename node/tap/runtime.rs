@@ -116,6 +116,18 @@ fn panic(_: &core::panic::PanicInfo) -> ! {
     unsafe { abort() }
 }
 
+/// Returns whether `at` is aligned, and the process may read a `T` there. `T` must be no larger than a page.
+pub fn is_readable<T>(at: *const T) -> bool {
+    const SYS_SIGPROCMASK: c_long = if cfg!(target_arch = "x86_64") { 14 } else { 135 };
+    const EINVAL: c_int = 22;
+    // The kernel reads the eight bytes of the mask before it rejects the invalid operation.
+    // SAFETY: the call fails either way, and changes nothing.
+    let can_read = |address: usize| unsafe {
+        syscall(SYS_SIGPROCMASK, -1 as c_long, address & !7, 0usize, 8usize) < 0 && errno() == EINVAL
+    };
+    at.addr() >= 4096 && at.is_aligned() && can_read(at.addr()) && can_read(at.addr() + size_of::<T>() - 1)
+}
+
 /// Returns the number of bytes that are waiting in the pipe `fd`.
 pub fn unread(fd: c_int) -> c_int {
     let mut unread: c_int = 0;

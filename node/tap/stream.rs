@@ -8,7 +8,7 @@ use super::runtime::fail;
 use super::semihosting::{self, records};
 use super::{
     AT, END, EOF, File, HAS_RUN, IOTHREAD, LOG, MAP_BYTES, MARKED_NEXT, VCPU, append_all, cpus, final_state,
-    header, is_log, is_recording, overlays, packets, pins, read_byte, sleep, thread, write,
+    header, is_log, is_recording, overlays, packets, pins, read_byte, riscv, sleep, thread, write,
 };
 use core::ffi::{c_char, c_int, c_long, c_void};
 use core::ptr::null_mut;
@@ -138,6 +138,7 @@ pub unsafe extern "C" fn fseek(file: *mut File, offset: c_long, whence: c_int) -
     pins::log_moved();
     if !is_recording() {
         packets::state_loaded(at);
+        riscv::state_loaded(at);
     }
     cpus::snapshot_at(at);
     // A seek discards what QEMU has read ahead. Force a new mark, which records the thread that accesses the
@@ -164,6 +165,7 @@ pub unsafe extern "C" fn ftell(file: *mut File) -> c_long {
     let at = AT.load(Ordering::Relaxed);
     cpus::snapshot_at(at);
     packets::state_saved(at);
+    riscv::state_saved(at);
     at as c_long
 }
 

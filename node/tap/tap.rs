@@ -241,6 +241,7 @@ mod pins;
 mod probe;
 mod queued_events;
 mod reset;
+mod riscv;
 mod runtime;
 mod semihosting;
 mod sleep;
@@ -426,6 +427,7 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     logged_commands::prepare();
     entropy::ignore_resumes();
     packets::keep();
+    riscv::keep_omitted_parts();
     memory_tags::fix_seed();
     reset::mark_resets();
     condition::preserve_across_snapshots();

@@ -98,7 +98,7 @@ pub async fn query(command: BenchQuery, format: Format) -> Result<u8> {
         let seeks = Seeks { cluster: cluster.dir(), runs: command.runs };
         seeks.reverse_continue(builtin, &mut rows).await?;
         seeks.reverse_step(qemu, &mut rows).await?;
-        seeks.faulty_snapshots(&command.guests.join("riscv"), &mut rows).await?;
+        seeks.riscv_spans(&command.guests.join("riscv"), &mut rows).await?;
         cluster.stop().await;
     }
     if let Some(candidate) = command.against.as_ref().filter(|_| is_wanted("hunt")) {

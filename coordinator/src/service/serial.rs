@@ -2,9 +2,10 @@
 
 use super::stored_notes::serial_recordings;
 use heddle_proto::v1::RecordingRow;
-use heddle_proto::{Body, CheckpointKind, Event, Manifest, RecordingId};
+use heddle_proto::{Body, CheckpointKind, Event, Hash, Manifest, RecordingId};
 use heddle_qemu::capabilities::{Capabilities, Quirk};
 use heddle_store::StoreClient;
+use serde_json::Value;
 use std::ops::Range;
 use tonic::Status;
 
@@ -26,10 +27,23 @@ pub(super) async fn is_serial(
     let mut events = Vec::from_iter(row.snapshots.iter().map(|snapshot| snapshot.event));
     events.sort_unstable();
     let end = events.get(1).copied().unwrap_or(row.committed_events).min(events[0] + TIMER_EVENTS);
-    if qemu.has(Quirk::OmitsTimer) && has_timer(store, manifest.id, events[0]..end).await {
+    if qemu.has(Quirk::OmitsTimer)
+        && !stores_timers(store, row).await
+        && has_timer(store, manifest.id, events[0]..end).await
+    {
         return Ok(true);
     }
     Ok(serial_recordings(store, &[manifest.id]).await?.contains(&manifest.id))
+}
+
+/// Returns whether the root block of the recording's first snapshot has the timers that QEMU omits.
+async fn stores_timers(store: &StoreClient, row: &RecordingRow) -> bool {
+    let first = row.snapshots.iter().min_by_key(|snapshot| snapshot.event);
+    let hashes = Vec::from_iter(first.and_then(|snapshot| Hash::from_slice(&snapshot.root).ok()));
+    let roots = store.get_blocks(&hashes).await.unwrap_or_default();
+    roots
+        .iter()
+        .any(|root| serde_json::from_slice::<Value>(root).is_ok_and(|root| root["omitted"].is_array()))
 }
 
 /// Returns whether a timer fires during `events`. A log that cannot be read has none; the nodes report that error.

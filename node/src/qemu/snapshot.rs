@@ -45,6 +45,11 @@ const CLUSTER_ENTRY_BYTES: usize = 40;
 /// The length of the longest cluster list that [`get_blob`] accepts. It covers 409 GiB of written or discarded
 /// clusters. A snapshot of a disk with more changes cannot be captured.
 const DISK_CLUSTERS_MAX: u64 = BLOB_BYTES_MAX / CLUSTER_ENTRY_BYTES as u64;
+/// The kinds of the tap's files for [`Root::packets`] and [`Root::omitted`].
+const PACKETS: &str = "packets";
+const OMITTED: &str = "omitted";
+/// An upper bound for the size of the latter.
+const OMITTED_BYTES_MAX: u64 = 4096;
 /// The last bytes of the tap's file of waiting packets.
 const PACKETS_END: &[u8] = &[0xff; 16];
 
@@ -87,6 +92,9 @@ pub struct Root {
     /// card, or if the pause for this snapshot has dropped them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) packets: Option<Blob>,
+    /// The timers and flags that QEMU's state lacks on RISC-V (`node/tap/riscv.rs`), if the tap has saved them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) omitted: Vec<i64>,
 }
 
 impl Root {
@@ -94,9 +102,14 @@ impl Root {
         self.packets.as_ref().is_some_and(|packets| packets.bytes > 0)
     }
 
-    /// Returns the file through which the tap passes [`Root::packets`].
-    pub(crate) fn packets_path(&self, vm_state: &Path) -> PathBuf {
-        vm_state.with_file_name(format!("packets-{}-{}", self.position.icount, self.log_offset))
+    /// Removes the files through which the tap has passed its parts of this snapshot.
+    pub(crate) fn remove_tap_files(&self, vm_state: &Path) -> std::io::Result<()> {
+        let kinds = [self.packets.as_ref().map(|_| PACKETS), self.omitted.first().map(|_| OMITTED)];
+        kinds.into_iter().flatten().try_for_each(|kind| std::fs::remove_file(self.tap_file(kind, vm_state)))
+    }
+
+    fn tap_file(&self, kind: &str, vm_state: &Path) -> PathBuf {
+        vm_state.with_file_name(format!("{kind}-{}-{}", self.position.icount, self.log_offset))
     }
 }
 
@@ -231,21 +244,31 @@ fn split(
         description: put_blob(&mut blocks, &parts.description),
         disks: disk_blobs,
         packets: None,
+        omitted: vec![],
     };
     let packets =
-        read_packets(&root.packets_path(vm_state)).context("cannot read the waiting network packets")?;
+        read_packets(&root.tap_file(PACKETS, vm_state)).context("cannot read the waiting network packets")?;
     root.packets = packets.map(|packets| put_blob(&mut blocks, &packets));
+    let omitted = read_tap_file(&root.tap_file(OMITTED, vm_state), OMITTED_BYTES_MAX)
+        .context("cannot read the guest's timers")?
+        .unwrap_or_default();
+    root.omitted = omitted.as_chunks().0.iter().copied().map(i64::from_be_bytes).collect();
     Ok(Captured { root, blocks })
 }
 
-fn read_packets(path: &Path) -> Result<Option<Vec<u8>>> {
+fn read_tap_file(path: &Path, bytes_max: u64) -> Result<Option<Vec<u8>>> {
     // An uploaded QEMU could have put a link or a pipe there.
     let file = match File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         file => file?,
     };
-    let mut packets = vec![];
-    file.take(BLOB_BYTES_MAX).read_to_end(&mut packets)?;
+    let mut bytes = vec![];
+    file.take(bytes_max).read_to_end(&mut bytes)?;
+    Ok(Some(bytes))
+}
+
+fn read_packets(path: &Path) -> Result<Option<Vec<u8>>> {
+    let Some(mut packets) = read_tap_file(path, BLOB_BYTES_MAX)? else { return Ok(None) };
     ensure!(
         packets.ends_with(PACKETS_END),
         "they do not fit on the disk, or exceed {} MiB",
@@ -436,8 +459,12 @@ pub fn restore(
     let snapshot = NewSnapshot { name: VM_STATE, icount, clusters: vec![], vm_state: &stream };
     write_vm_state(vm_state, Some(snapshot))?;
     if let Some(packets) = &root.packets {
-        std::fs::write(root.packets_path(vm_state), [&get_blob(packets, source)?, PACKETS_END].concat())
+        std::fs::write(root.tap_file(PACKETS, vm_state), [&get_blob(packets, source)?, PACKETS_END].concat())
             .context("cannot write the waiting network packets")?;
+    }
+    if !root.omitted.is_empty() {
+        let bytes = Vec::from_iter(root.omitted.iter().flat_map(|value| value.to_be_bytes()));
+        std::fs::write(root.tap_file(OMITTED, vm_state), bytes).context("cannot write the guest's timers")?;
     }
     for (index, disk) in spec.disks.iter().enumerate() {
         let list = get_blob(&root.disks[index], source)?;

@@ -390,13 +390,14 @@ impl QemuSpan {
         if self.start.is_some() { BrokenSnapshot(format!("{error:#}")).into() } else { error }
     }
 
-    /// Fails with [`BrokenSnapshot`] if the replay is expected to stall. A RISC-V snapshot omits the pending timer.
+    /// Fails with [`BrokenSnapshot`] if the replay is expected to stall. A RISC-V snapshot may lack its timers.
     pub(crate) fn ensure_restorable(&self, build: &QemuBuild) -> Result<()> {
         let is_timer = |event: &Event| event.body == Body::Checkpoint(CheckpointKind::ClockVirtual);
         // A recording without its start has no other snapshot to try.
         let has_power_on = self.start.is_some() && !self.manifest.is_tail;
-        let stalls =
-            has_power_on && build.capabilities().has(Quirk::InexactTimer) && self.events.iter().any(is_timer);
+        let has_timers = self.start.as_ref().is_some_and(|root| !root.omitted.is_empty());
+        let lacks_timers = build.capabilities().has(Quirk::InexactTimer) && !has_timers;
+        let stalls = has_power_on && lacks_timers && self.events.iter().any(is_timer);
         if stalls {
             Err(BrokenSnapshot("QEMU does not restore the RISC-V timer".into()).into())
         } else {

@@ -34,6 +34,7 @@ mod pause_race;
 mod queries;
 mod record_replay;
 mod reproducers;
+mod riscv_snapshots;
 mod roles;
 mod semihosting;
 mod startup;

@@ -46,7 +46,6 @@ fn check(version: u32) {
             (&"match".into(), &0.into()),
             "{report}"
         );
-        // The RISC-V board replays only from power-on; see docs/qemu-machines.md.
-        assert!(target == "riscv64" || report["spans"][1]["from"].as_u64() > Some(0), "{target}: {report}");
+        assert!(report["spans"][1]["from"].as_u64() > Some(0), "{target}: {report}");
     }
 }

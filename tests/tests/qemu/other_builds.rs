@@ -159,24 +159,19 @@ fn unreadable_builds_are_refused_with_version_and_reason() {
 
 #[test]
 fn doctor_passes_every_check_with_a_symbol_table() {
-    // QEMU 7.2 does not restore the timer of RISC-V.
-    for (target, code, expected) in [("aarch64", 0, &[][..]), ("riscv64", 6, &["restore"])] {
+    for target in ["aarch64", "riscv64"] {
         let host = Host::new();
         let qemu = qemu_copy::unstripped_without_modules(qemu_path(target), host.dir.path().join("copy"));
-        let failed = host.failed_checks(qemu.to_str().unwrap(), code);
-        assert_eq!(Vec::from_iter(failed.iter().map(|(name, _)| name.as_str())), expected, "{failed:?}");
+        let failed = host.failed_checks(qemu.to_str().unwrap(), 0);
+        assert!(failed.is_empty(), "{failed:?}");
     }
 }
 
 #[test]
 fn doctor_drives_the_devices_of_later_versions() {
-    for (program, code, expected) in [
-        ("qemu10/qemu-system-aarch64", 0, &[][..]),
-        ("qemu11/qemu-system-arm", 0, &[]),
-        ("qemu10/qemu-system-riscv64", 6, &["restore"]),
-    ] {
-        let failed = Host::new().failed_checks(root().join("target").join(program).to_str().unwrap(), code);
-        assert_eq!(Vec::from_iter(failed.iter().map(|(name, _)| name.as_str())), expected, "{failed:?}");
+    for program in ["qemu10/qemu-system-aarch64", "qemu11/qemu-system-arm", "qemu10/qemu-system-riscv64"] {
+        let failed = Host::new().failed_checks(root().join("target").join(program).to_str().unwrap(), 0);
+        assert!(failed.is_empty(), "{failed:?}");
     }
 }
 

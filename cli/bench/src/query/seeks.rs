@@ -63,7 +63,7 @@ impl Seeks<'_> {
     }
 
     /// Compares replays in spans with a serial one, for the Linux guest in `dir` on QEMU's riscv64 `virt`.
-    pub(super) async fn faulty_snapshots(&self, dir: &Path, rows: &mut Rows) -> Result<()> {
+    pub(super) async fn riscv_spans(&self, dir: &Path, rows: &mut Rows) -> Result<()> {
         let mut pairs = vec![];
         for run in 0..self.runs {
             let name = &format!("riscv-{run}");
@@ -94,7 +94,7 @@ impl Seeks<'_> {
             }
             pairs.push(seconds.into());
         }
-        rows.pairs("riscv64 virt, replay in spans", &pairs, "a serial replay", "s", "<= 1.3");
+        rows.pairs("riscv64 virt, replay in spans", &pairs, "a serial replay", "s", "<= 0.7");
         Ok(())
     }
 

@@ -64,7 +64,7 @@ pub(super) async fn request(
         }
     }
     if command.common.keep_last.is_some() {
-        planned.plan.rely_on_snapshots(planned.build.capabilities());
+        planned.plan.rely_on_snapshots(planned.build.capabilities(), planned.build.has_symbols);
     }
     let has_e1000 = planned.plan.arguments.iter().any(|argument| argument.contains("e1000"));
     if prints_notes && command.snapshot_every > 0 && has_e1000 {

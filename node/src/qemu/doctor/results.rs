@@ -6,7 +6,6 @@ use crate::host::xdg::{BaseDir, heddle_dir};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::cache;
 use anyhow::{Context, Result};
-use heddle_qemu::capabilities::Quirk;
 use std::path::PathBuf;
 
 /// Returns the file that stores a build's results.
@@ -39,18 +38,10 @@ pub fn save_results(build: &str, checks: &[Check]) -> Result<()> {
     std::fs::write(&path, failed.join("\n")).with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Returns an error if `check` failed in this build's self-test, or if the build is untested and known to
-/// fail it.
+/// Returns an error if `check` failed in this build's self-test.
 pub fn ensure_supported(build: &QemuBuild, check: &str) -> Result<(), Unsupported> {
     let name = &build.name;
-    let Ok(failed) = std::fs::read_to_string(results_path(name)) else {
-        return match check == "restore" && build.capabilities().has(Quirk::UnprovenRestore) {
-            true => Err(Unsupported(format!(
-                "{check} is disabled for {name} until it passes `heddle doctor`: QEMU may not restore this guest's timer"
-            ))),
-            false => Ok(()),
-        };
-    };
+    let Ok(failed) = std::fs::read_to_string(results_path(name)) else { return Ok(()) };
     let found = failed.lines().find_map(|line| line.strip_prefix(check)?.strip_prefix(' '));
     match found {
         Some(reason) => {

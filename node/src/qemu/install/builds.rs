@@ -63,7 +63,7 @@ pub struct QemuBuild {
     pub is_tapped: bool,
     /// Whether the tap can call QEMU's functions. This is unknown for an uploaded build, and false there.
     #[serde(default)]
-    pub(crate) has_symbols: bool,
+    pub has_symbols: bool,
     /// Whether this QEMU supports plugins. This is unknown for an uploaded build, and false there.
     #[serde(default)]
     pub(crate) has_plugins: bool,

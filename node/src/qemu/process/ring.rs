@@ -424,6 +424,11 @@ impl Ring {
         Ok(self.read_u64(at!(keeps_packets))? != 0)
     }
 
+    /// Returns whether the tap restores the parts that a RISC-V snapshot omits.
+    pub(crate) fn restores_omitted_parts(&self) -> Result<bool> {
+        Ok(self.read_u64(at!(restores_omitted_parts))? != 0)
+    }
+
     /// Tells the tap at which icount, if any, QEMU may drop those packets.
     pub(crate) fn drop_packets_at(&self, icount: Option<u64>) -> Result<()> {
         self.set(at!(drops_packets_at), icount.map_or(0, |icount| icount.saturating_add(1)))

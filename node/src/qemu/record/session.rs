@@ -93,10 +93,8 @@ impl Session {
         let thread = std::thread::spawn(move || {
             let captured = capture(&mut tracker, &name, &vm_state, &disks);
             let freed = discard(&name, &vm_state).and_then(|()| match &captured {
-                Ok(Captured { root, .. }) if root.packets.is_some() => {
-                    Ok(std::fs::remove_file(root.packets_path(&vm_state))?)
-                }
-                _ => Ok(()),
+                Ok(Captured { root, .. }) => Ok(root.remove_tap_files(&vm_state)?),
+                Err(_) => Ok(()),
             });
             if let Err(error) = freed {
                 tracing::warn!("cannot free a snapshot's disk space: {error:#}");

@@ -159,6 +159,11 @@ impl QemuSpan {
             drops_packets_at: self.drops_packets_at(),
             disks: scratch.disk_server.as_ref(),
         })?;
+        if self.start.as_ref().is_some_and(|root| !root.omitted.is_empty())
+            && !process.ring.restores_omitted_parts()?
+        {
+            return Err(BrokenSnapshot("this QEMU cannot restore the RISC-V timer".into()).into());
+        }
         if self.start.as_ref().is_some_and(Root::has_waiting_packets) && !process.ring.keeps_packets()? {
             return Err(BrokenSnapshot("this QEMU cannot restore the waiting network packets".into()).into());
         }

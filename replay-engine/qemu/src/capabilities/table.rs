@@ -68,12 +68,10 @@ pub enum Quirk {
     AbortsWhenLoading,
     /// A replay from a snapshot is known to fail, always or at times.
     UnreliableSnapshots,
-    /// Loading a snapshot changes the CPU's timer.
+    /// Loading a snapshot changes the guest's timers, unless the tap restores them.
     InexactTimer,
-    /// A snapshot lacks the pending timer, so a replay stalls where that timer has fired.
+    /// Without the tap, a snapshot lacks the pending timer, so a replay stalls where that timer has fired.
     OmitsTimer,
-    /// Nodes start at power-on until the build has restored a snapshot in `heddle doctor`.
-    UnprovenRestore,
     /// Timers that are overdue in a loaded state fire too early, unless the state's clock is held.
     RunsTimersWhenLoading,
     /// Loading a state fills the VLAN filter of a virtio-net device that no driver has started. Late stable releases do not.
@@ -189,7 +187,6 @@ pub(super) const ROWS: &[Row] = &[
     (UnreliableSnapshots, ALL, "*", "lm3s* vexpress-a9 powernv* ppce500 g3beige mac99 s390* malta clipper"),
     (InexactTimer, ALL, "riscv*", "*"),
     (OmitsTimer, before((11, 0)), "riscv*", "*"),
-    (UnprovenRestore, ALL, "riscv64", "*"),
     (RunsTimersWhenLoading, since((11, 0)), "*", "*"),
     (InvertsMachineCheck, since((9, 0)), "*", "*"),
     (FillsVlanFilter, before((10, 1)), "*", "*"),

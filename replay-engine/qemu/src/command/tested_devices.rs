@@ -80,7 +80,7 @@ impl Planner<'_> {
 
 impl Plan {
     /// Prepares for `--keep-last`, after which no replay can start from power-on. Warns about hardware that needs such a start.
-    pub fn rely_on_snapshots(&mut self, qemu: Capabilities) {
+    pub fn rely_on_snapshots(&mut self, qemu: Capabilities, has_symbols: bool) {
         self.remove_default_hpet();
         let qemu = qemu.on_board(&self.machine);
         let faulty = Vec::from_iter(
@@ -89,7 +89,7 @@ impl Plan {
         let devices = self.arguments.windows(2).filter_map(|pair| device_of(&pair[0], &pair[1]));
         let mut names = Vec::from_iter(devices.filter(|name| faulty.contains(&name.as_str())));
         names.extend(self.has_faulty_hpet.then(|| "the HPET".into()));
-        names.extend(qemu.has(Quirk::InexactTimer).then(|| "RISC-V's timer".into()));
+        names.extend((qemu.has(Quirk::InexactTimer) && !has_symbols).then(|| "RISC-V's timer".into()));
         let is_listed = qemu.has(Quirk::UnreliableSnapshots);
         // Only the secure world of `vexpress-a9` has the fault.
         let is_cured = self.machine_properties().any(|(name, value)| name == "secure" && value == "off");
@@ -138,7 +138,7 @@ mod tests {
             let target = Target { mode: PlanMode::Strict, ..Target::new("10.0.0", arch) };
             let mut planned = plan(&words, target).unwrap();
             assert!(!planned.arguments.concat().contains("hpet=off"), "{line}");
-            planned.rely_on_snapshots(Capabilities::new(target.version, arch));
+            planned.rely_on_snapshots(Capabilities::new(target.version, arch), false);
             assert_eq!(planned.arguments.concat().contains("hpet=off"), is_removed, "{line}");
             assert_eq!(
                 planned.warnings.first().map(|text| text.contains(named.unwrap())),

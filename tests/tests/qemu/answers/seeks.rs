@@ -66,22 +66,17 @@ fn span_count(guest: &Guest) -> usize {
     guest.heddle("replay guest --spans 10 -o json").expect(0).json()["spans"].as_array().unwrap().len()
 }
 
-#[test]
-fn riscv_guest_with_a_timer_is_not_split() {
-    let Some(guest) = Guest::with_timer(RISCV32) else { return };
-    assert!(guest.index().len() > 5);
-    assert_eq!(span_count(&guest), 1);
-}
-
-/// Only a replay shows that the later snapshots of this guest lack its timer.
+/// Only a replay shows that the later snapshots of this guest lack `mseccfg`, which QEMU 7.2 does not save.
 #[test]
 fn faulty_snapshots_are_tried_only_once() {
     let source = r#"volatile unsigned level;
-        void on_fault(void) {} void on_tick(void) { acknowledge_timer(); }
+        volatile unsigned security;
+        void on_fault(void) {} void on_tick(void) {}
         static void spin(void) { for (volatile unsigned step = 0; step < 20000; step++) {} }
         void run(void) {
             for (unsigned round = 1; round <= 40; round++) {
-                if (round == 20) start_timer();
+                if (round == 20) __asm__ volatile("csrwi 0x747, 4");
+                __asm__ volatile("csrr %0, 0x747" : "=r"(security));
                 // Each byte of output is an event, between which snapshots can be taken.
                 *(volatile char *)0x10000000 = '.';
                 level = round;
@@ -90,7 +85,7 @@ fn faulty_snapshots_are_tried_only_once() {
             finish();
         }"#;
     for question in [None, Some("writes level"), Some("writes level --last --limit 30")] {
-        let qemu = "qemu-system-riscv32 -M virt -m 16 -bios none -serial stdio -kernel guest.elf";
+        let qemu = "qemu-system-riscv32 -M virt -cpu rv32,x-epmp=on -m 16 -bios none -serial stdio -kernel guest.elf";
         let Some(guest) = Guest::new(Board { qemu, ..RISCV32 }) else { return };
         guest.write("main.c", source);
         guest.record("main.c");

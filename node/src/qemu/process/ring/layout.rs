@@ -139,6 +139,8 @@ pub struct Header {
     pub skips_idle_time: AtomicU64,
     /// Node: the number of the guest's ports for which it has input that QEMU has not read.
     pub ports_with_input: AtomicU64,
+    /// Tap: whether it restores the parts that a RISC-V snapshot omits.
+    pub restores_omitted_parts: AtomicU64,
 }
 
 /// The named pipes in QEMU's working directory that carry each [`DiskRequest`], and its reply.
