@@ -38,9 +38,9 @@ pub struct Buffer {
 
 /// A file, identified by its inode and not by a descriptor, because QEMU duplicates those.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Inode {
+pub struct Inode {
     device: u64,
-    number: u64,
+    pub number: u64,
     bytes: u64,
 }
 
@@ -157,7 +157,8 @@ unsafe fn transfer(call: c_long, fd: c_int, start: *mut u8, bytes: usize) {
     }
 }
 
-fn inode(fd: c_int) -> Option<Inode> {
+/// Identifies the file that `fd` refers to.
+pub fn inode(fd: c_int) -> Option<Inode> {
     let mut stat = [0u64; 18];
     // SAFETY: the array is as large as a `struct stat`.
     let status = unsafe { syscall(SYS_FSTAT, c_long::from(fd), stat.as_mut_ptr()) };

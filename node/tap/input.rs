@@ -11,12 +11,13 @@
 //! Input arrives on standard input, and on the node's pipes, which are named `portN.in` or `monitorN.in`. The pipe of a
 //! virtio port is named `virtio-ID.in`. The tap always hides that input, and `virtio_input.rs` reads it instead.
 
+use super::disks::inode;
 use super::idle::skips;
-use super::layout::{MONITOR_STDIN, VIRTIO_STDIN};
+use super::layout::{MONITOR_STDIN, VIRTIO_STDIN, port_bit};
 use super::runtime::unread;
 use super::{budget, chardev, deadlock, has_device, header, readlink, usleep, virtio_input};
 use core::ffi::{CStr, c_int, c_short};
-use core::sync::atomic::{AtomicBool, AtomicI32, AtomicU8, AtomicU32, Ordering};
+use core::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 
 const STDIN: c_int = 0;
 const POLLHUP: c_short = 0x10;
@@ -51,14 +52,12 @@ static STATES: [AtomicU8; 1024] = [const { AtomicU8::new(UNKNOWN) }; 1024];
 /// One more than the highest descriptor that is an input.
 static INPUTS_END: AtomicU32 = AtomicU32::new(0);
 static KICKS_LEFT: AtomicU32 = AtomicU32::new(0);
-/// The descriptor of the guest's port that has had input last.
-static LAST_PORT: AtomicI32 = AtomicI32::new(-1);
 /// See [`take_is_reading`].
 static IS_READING: AtomicBool = AtomicBool::new(false);
 
 /// Returns whether the node has input for the guest that QEMU has not read yet.
 pub fn is_queued() -> bool {
-    header().is_some_and(|header| header.ports_with_input.load(Ordering::Acquire) != 0)
+    ports_with_input() != 0
 }
 
 /// Returns whether a poll since the previous call has found a port that has both input and room for it. That input may still be
@@ -115,13 +114,15 @@ pub fn polled(fds: &mut [PollFd]) {
 
 /// Notes that a guest's port has room for input. QEMU polls no other port.
 fn note_room(port: &PollFd) {
-    if port.revents != 0 && has_unread(port.fd) {
-        LAST_PORT.store(port.fd, Ordering::Relaxed);
+    let is_on_its_way = || inode(port.fd).is_some_and(|pipe| ports_with_input() & port_bit(pipe.number) != 0);
+    if (port.revents != 0 && has_unread(port.fd)) || (is_queued() && is_on_its_way()) {
         skips::note_activity();
-    } else if LAST_PORT.load(Ordering::Relaxed) != port.fd || !is_queued() {
-        return;
+        IS_READING.store(true, Ordering::Relaxed);
     }
-    IS_READING.store(true, Ordering::Relaxed);
+}
+
+fn ports_with_input() -> u64 {
+    header().map_or(0, |header| header.ports_with_input.load(Ordering::Acquire))
 }
 
 /// Pauses briefly if QEMU has queued events, so that the main loop does not spin while the vCPU thread delivers them.

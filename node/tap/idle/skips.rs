@@ -20,8 +20,10 @@ use core::sync::atomic::{AtomicI32, AtomicI64, AtomicU32, Ordering};
 
 /// The number of idle periods that are skipped at once after the guest's latest input or output.
 const QUIET_PERIODS_MAX: u32 = 200_000;
-/// The real time for which each further period lasts, unless it is shorter. This bounds the log of a guest that idles for ever.
+/// The real time for which each further period lasts, unless it is shorter. This slows down a guest that idles for ever.
 const PAUSE_MILLISECONDS: u32 = 10;
+/// The latest guest time to skip to. QEMU sets a timer that never expires to `i64::MAX`, where the guest's clock would overflow.
+const GUEST_NANOSECONDS_MAX: i64 = i64::MAX / 2;
 
 struct Qemu {
     periods: &'static IdlePeriods,
@@ -108,9 +110,10 @@ pub(super) unsafe fn polled(poll: &mut MainLoopPoll) {
             return IDLE_BEFORE_POLL.store(-1, Ordering::Relaxed);
         };
         let guest_ns = (qemu.timers.icount_get)();
+        let is_too_far = guest_ns.saturating_add(left_ns) > GUEST_NANOSECONDS_MAX;
         if poll.state == POLL_FILL {
             IDLE_BEFORE_POLL.store(guest_ns, Ordering::Relaxed);
-            poll.timeout_ms = poll.timeout_ms.min(PAUSE_MILLISECONDS);
+            poll.timeout_ms = poll.timeout_ms.min(if is_too_far { u32::MAX } else { PAUSE_MILLISECONDS });
             return;
         }
         // The poll has omitted a port that was full. If the guest has run since, it may have made room.
@@ -118,7 +121,8 @@ pub(super) unsafe fn polled(poll: &mut MainLoopPoll) {
         if is_poll_stale {
             (qemu.periods.qemu_notify_event)();
         }
-        let wait_ns = if is_reading || is_poll_stale || overlays::has_requests() != Some(false) {
+        let wait_ns = if is_too_far || is_reading || is_poll_stale || overlays::has_requests() != Some(false)
+        {
             left_ns
         } else if QUIET_PERIODS.load(Ordering::Relaxed) >= QUIET_PERIODS_MAX {
             left_ns.min(i64::from(PAUSE_MILLISECONDS) * 1_000_000)

@@ -136,6 +136,22 @@ fn no_timeout_expires_between_the_bytes_of_queued_input() {
 }
 
 #[test]
+fn unread_input_of_one_port_does_not_keep_the_guest_waiting() {
+    let code = format!("{READER} mv a0, s6; call sleep");
+    let Some(guest) = Guest::new(&code, QEMU.into()) else { return };
+    std::fs::write(guest.files.file("unread"), "never read").unwrap();
+    let port = "-chardev file,id=c,path=out,input-path=unread -device pci-serial,chardev=c";
+    assert_eq!(guest.record("", &format!("{SLEEP_OFF} {port}"), b"x\n"), "aaaaaaaaaaaaaaab\n");
+}
+
+#[test]
+fn timer_that_never_expires_is_not_reached() {
+    let Some(guest) = Guest::new("li t0, -1; sd t0, (s3); wfi", QEMU.into()) else { return };
+    let line = format!("record qemu --timeout 1s -- {QEMU} {MACHINE} {SLEEP_OFF}");
+    assert_eq!(guest.heddle(&line, b"").expect(1).out, "");
+}
+
+#[test]
 fn no_timeout_expires_during_a_disk_request() {
     let disk = "-drive file=disk,format=raw,if=none,id=d -device virtio-blk-device,drive=d";
     for guest in Guest::for_each_release(DISK_READER) {

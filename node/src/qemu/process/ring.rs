@@ -20,6 +20,7 @@ use heddle_qemu::roles::Thread;
 use layout::{Header, MAGIC, PROGRAM_BYTES, REPORT_BYTES, REPORT_END, VERSION};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
+use std::collections::BTreeSet;
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::mem::offset_of;
@@ -383,9 +384,9 @@ impl Ring {
         Ok(self.read_u64(at!(skips_idle_time))? != 0)
     }
 
-    /// Tells the tap how many of the guest's ports have input that QEMU has not read.
-    pub(crate) fn set_ports_with_input(&self, count: u64) -> Result<()> {
-        self.set(at!(ports_with_input), count)
+    /// Tells the tap which of the guest's ports have input that QEMU has not read, by the inode numbers of their pipes.
+    pub(crate) fn set_ports_with_input(&self, inodes: &BTreeSet<u64>) -> Result<()> {
+        self.set(at!(ports_with_input), inodes.iter().fold(0, |bits, inode| bits | layout::port_bit(*inode)))
     }
 
     /// Returns whether the tap registers the guest's devices with `chardev=` for record/replay.

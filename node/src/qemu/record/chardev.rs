@@ -282,7 +282,7 @@ impl Shared {
         let mut paced = (port.kind.is_guest() && !is_unlogged).then(|| self.pacer.add(pipe.clone(), port));
         for number in 0u64.. {
             let next = queue.try_recv().or_else(|_| {
-                paced.iter_mut().for_each(|paced| paced.set_has_input(false));
+                paced.iter().for_each(|paced| paced.set_has_input(false));
                 queue.recv()
             });
             let Some(bytes) = next.ok().flatten().filter(|_| !self.ending.has_ended()) else { return };

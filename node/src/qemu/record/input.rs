@@ -13,8 +13,10 @@ use crate::qemu::process::ring::Ring;
 use heddle_qemu::command::{Port, PortKind};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -42,8 +44,8 @@ pub(crate) struct InputProgress {
     /// Set when QEMU has stopped logging input, and delivers it at once.
     pub(super) is_unlogged: Arc<AtomicBool>,
     is_typing: Arc<AtomicBool>,
-    /// The number of ports that have input which QEMU has not read.
-    ports_with_input: Arc<Mutex<u64>>,
+    /// The inode numbers of the pipes for which there is input that QEMU has not read.
+    ports_with_input: Arc<Mutex<BTreeSet<u64>>>,
     /// Set when a device with `chardev=` has got input that QEMU does not log.
     pub(super) has_bypassed_log: Arc<AtomicBool>,
     ring_path: PathBuf,
@@ -59,14 +61,14 @@ impl InputProgress {
     /// Notes that QEMU has started with this ring.
     pub(super) fn attach(&self, ring: Ring) {
         let _ = self.ring.set(ring);
-        self.count_ports_with_input(0);
+        self.change_ports_with_input(|_| {});
     }
 
-    /// Changes the number of ports with input, and tells the tap, which must not skip idle time between two bytes.
-    fn count_ports_with_input(&self, change: i64) {
-        let mut count = self.ports_with_input.lock();
-        *count = count.saturating_add_signed(change);
-        let _ = self.ring.get().map(|ring| ring.set_ports_with_input(*count));
+    /// Changes the set of ports with input, and tells the tap, which must not skip idle time between two bytes.
+    fn change_ports_with_input(&self, change: impl FnOnce(&mut BTreeSet<u64>)) {
+        let mut inodes = self.ports_with_input.lock();
+        change(&mut inodes);
+        let _ = self.ring.get().map(|ring| ring.set_ports_with_input(&inodes));
     }
 
     /// Notes that input is about to bypass the log. Unlinks the ring, so that crash recovery cannot add the later events.
@@ -119,11 +121,11 @@ impl Pacer {
         self.pipes.lock().all.push(pipe.clone());
         PacedPipe {
             pacer: self,
+            inode: pipe.metadata().map_or(0, |pipe| pipe.ino()),
             pipe,
             is_stdin: port.pipe.is_none(),
             is_virtio: port.kind == PortKind::Virtio,
             bypassed_at: None,
-            has_input: false,
         }
     }
 
@@ -157,15 +159,15 @@ pub(super) struct PacedPipe<'a> {
     is_virtio: bool,
     /// The number of logged bytes when a byte last bypassed the log. Waiting is useless while that number stays.
     bypassed_at: Option<u64>,
-    has_input: bool,
+    inode: u64,
 }
 
 impl PacedPipe<'_> {
     /// Notes whether the port has input that QEMU has not read.
-    pub(super) fn set_has_input(&mut self, has_input: bool) {
-        if std::mem::replace(&mut self.has_input, has_input) != has_input {
-            self.pacer.progress.count_ports_with_input(if has_input { 1 } else { -1 });
-        }
+    pub(super) fn set_has_input(&self, has_input: bool) {
+        self.pacer.progress.change_ports_with_input(|inodes| {
+            _ = if has_input { inodes.insert(self.inode) } else { inodes.remove(&self.inode) };
+        });
     }
 
     /// Sends `bytes`, and returns when they are in the log, or in a pipe that the tap paces, or when QEMU has exited.
