@@ -410,7 +410,7 @@ pub const ACLINT_REGION: &CStr = c"riscv.aclint.mtimer[0]";
 pub const RTC_TYPE: &CStr = c"goldfish_rtc";
 pub const RTC_REGION: &CStr = c"goldfish_rtc[0]";
 pub const RTC_ALARM_STATUS: u64 = 0x18;
-/// The version of the RTC's state whose `post_load` only sets the alarm.
+/// The version of the RTC's state whose `post_load` only sets the alarm. QEMU has it since 7.2.17, 8.2.10, 9.2.3 and 10.0.
 pub const RTC_VERSION: c_int = 3;
 /// The number of words of a `DeviceClass` among which `vmsd` lies.
 pub const CLASS_WORDS: usize = 32;
@@ -418,6 +418,8 @@ pub const CLASS_WORDS: usize = 32;
 /// `post_load`.
 pub const DESCRIPTION_WORDS: usize = 24;
 pub const FIRST_CALLBACK: usize = 3;
+/// The index of `version_id` among its 32-bit words.
+pub const VERSION_ID: usize = 3;
 
 /// `Event`, an asynchronous event.
 #[repr(C)]

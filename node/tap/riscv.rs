@@ -5,7 +5,7 @@
 //! these parts to the file `omitted-ICOUNT-LOG_OFFSET` in the scratch directory, which `node/src/qemu/snapshot.rs` stores and restores:
 //!
 //! ```text
-//! i64 offset of mtime | i64 flags of each hart | i64 deadline of each timer, or -1          all big-endian
+//! i64 harts | i64 offset of mtime | i64 flags of each hart | i64 deadline of each timer, or -1          all big-endian
 //! ```
 //!
 //! The timers are those of the ACLINT, and then those of each hart. QEMU's main thread makes all calls, while the vCPU is paused.
@@ -17,7 +17,7 @@ use super::directory::{CREATE, READ, open_for_state};
 use super::disks::pread64;
 use super::exported::{at_stop_and_start, symbol};
 use super::header;
-use super::internals::{Machine, Notifier, Opaque};
+use super::internals::{Machine, Notifier, Opaque, WakeUps};
 use super::libc::{close, pwrite64};
 use super::runtime::{ReplayLocked, fail};
 use core::ffi::c_int;
@@ -40,11 +40,13 @@ static HAD_FILE: AtomicBool = AtomicBool::new(false);
 
 /// Registers the handlers. Returns `None` if this QEMU does not emulate RISC-V, or lacks a symbol.
 pub fn keep_omitted_parts() -> Option<()> {
-    static mut NOTIFIER: Notifier = Notifier { notify: machine_done, links: [null_mut(); 2] };
-    // SAFETY: the address is not used. This is QEMU's main thread, and only QEMU accesses the notifier.
+    static mut DONE: Notifier = Notifier { notify: machine_done, links: [null_mut(); 2] };
+    static mut POLL: Notifier = Notifier { notify: before_commands, links: [null_mut(); 2] };
+    // SAFETY: the address is not used. This is QEMU's main thread, and only QEMU accesses the notifiers.
     unsafe {
         symbol::<Opaque>(c"riscv_cpu_get_fflags")?;
-        (Machine::get()?.qemu_add_machine_init_done_notifier)(&raw mut NOTIFIER);
+        (Machine::get()?.qemu_add_machine_init_done_notifier)(&raw mut DONE);
+        (WakeUps::get()?.main_loop_poll_add_notifier)(&raw mut POLL);
     }
     rtc::intercept_loading();
     at_stop_and_start(on_state_change)?;
@@ -54,8 +56,13 @@ pub fn keep_omitted_parts() -> Option<()> {
 
 unsafe extern "C" fn machine_done(_: *mut Notifier, _: Opaque) {
     // SAFETY: the guest has not started.
-    unsafe { *PARTS.get() = Parts::find() };
+    unsafe { *PARTS.get() = rtc::loads_exactly().then(|| Parts::find()).flatten() };
     IS_READY.store(true, Ordering::Relaxed);
+}
+
+/// Completes a loaded state that the monitor or gdb reads without resuming the guest.
+unsafe extern "C" fn before_commands(_: *mut Notifier, _: Opaque) {
+    finish_loading();
 }
 
 extern "C" fn on_state_change(_: Opaque, _is_running: bool, _state: c_int) {

@@ -28,7 +28,7 @@ pub(super) async fn is_serial(
     events.sort_unstable();
     let end = events.get(1).copied().unwrap_or(row.committed_events).min(events[0] + TIMER_EVENTS);
     if qemu.has(Quirk::OmitsTimer)
-        && !stores_timers(store, row).await
+        && !(qemu.has(Quirk::CompletedByTap) && stores_timers(store, row).await)
         && has_timer(store, manifest.id, events[0]..end).await
     {
         return Ok(true);

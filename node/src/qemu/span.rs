@@ -16,6 +16,7 @@ use crate::qemu::snapshot::difference::{
     Difference, difference, filled_vlan_filters, remove_pending_polls, shared_difference,
 };
 use crate::qemu::snapshot::{Captured, Root, read_root};
+use crate::qemu::target::has_quirk;
 use crate::qemu::turns::Turns;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
@@ -326,9 +327,9 @@ impl QemuSpan {
         &self.blocks
     }
 
-    /// Returns [`Root::has_float_flags`] of the snapshot at the end of the span.
-    pub(crate) fn ends_with_float_flags(&self) -> Result<bool> {
-        self.end.map_or(Ok(false), |end| Ok(read_root(end, &mut self.blocks.clone())?.has_float_flags))
+    /// Returns the snapshot at the end of the span, if there is one.
+    pub(crate) fn end_root(&self) -> Result<Option<Root>> {
+        self.end.map(|end| read_root(end, &mut self.blocks.clone())).transpose()
     }
 
     /// Describes how `captured` differs from the snapshot at the end of the span. Returns no lines if the guest
@@ -395,7 +396,8 @@ impl QemuSpan {
         let is_timer = |event: &Event| event.body == Body::Checkpoint(CheckpointKind::ClockVirtual);
         // A recording without its start has no other snapshot to try.
         let has_power_on = self.start.is_some() && !self.manifest.is_tail;
-        let has_timers = self.start.as_ref().is_some_and(|root| !root.omitted.is_empty());
+        let has_timers = has_quirk(&self.manifest, Quirk::CompletedByTap)
+            && self.start.as_ref().is_some_and(|root| !root.omitted.is_empty());
         let lacks_timers = build.capabilities().has(Quirk::InexactTimer) && !has_timers;
         let stalls = has_power_on && lacks_timers && self.events.iter().any(is_timer);
         if stalls {

@@ -16,7 +16,7 @@ const HARTS_MAX: usize = 8;
 /// A hart has a timer in the ACLINT, two for Sstc, and one for its performance counters.
 const TIMERS_MAX: usize = 4 * HARTS_MAX;
 /// The most values that [`Parts::read`] returns.
-pub const VALUES_MAX: usize = 1 + HARTS_MAX + TIMERS_MAX;
+pub const VALUES_MAX: usize = 2 + HARTS_MAX + TIMERS_MAX;
 
 /// The addresses of the parts. Its methods need QEMU's main lock and a paused guest.
 pub struct Parts {
@@ -79,7 +79,7 @@ impl Parts {
         // SAFETY: QEMU frees neither the harts nor their timers.
         unsafe {
             let flags = self.harts().map(|hart| (self.qemu.riscv_cpu_get_fflags)(hart).into());
-            [*self.time_offset]
+            [self.harts().count() as i64, *self.time_offset]
                 .into_iter()
                 .chain(flags)
                 .chain(self.timers().map(|timer| (*timer).expire_time))
@@ -90,7 +90,7 @@ impl Parts {
     pub unsafe fn write(&self, mut values: impl Iterator<Item = i64>) {
         // SAFETY: QEMU frees neither the harts nor their timers.
         unsafe {
-            *self.time_offset = values.next().unwrap_or(0);
+            *self.time_offset = values.nth(1).unwrap_or(0);
             for (hart, flags) in self.harts().zip(&mut values) {
                 (self.qemu.riscv_cpu_set_fflags)(hart, flags as u64);
             }

@@ -6,7 +6,7 @@
 use crate::exported::find_word;
 use crate::internals::{
     CLASS_WORDS, DESCRIPTION_WORDS, FIRST_CALLBACK, Machine, Opaque, REGION_WORDS, RTC_ALARM_STATUS,
-    RTC_REGION, RTC_TYPE, RTC_VERSION, RiscV,
+    RTC_REGION, RTC_TYPE, RTC_VERSION, RiscV, VERSION_ID,
 };
 use core::ffi::{c_int, c_uint, c_void};
 use core::mem::transmute;
@@ -29,19 +29,30 @@ pub fn intercept_loading() -> Option<()> {
         let mut class = (qemu.object_class_by_name)(RTC_TYPE.as_ptr()).as_mut()? as Opaque;
         let own = (qemu.qdev_get_vmsd)((&raw mut class).cast());
         let mut copy = *own.cast::<[Opaque; DESCRIPTION_WORDS]>().as_ref()?;
+        (*own.cast::<c_int>().add(VERSION_ID) == RTC_VERSION).then_some(())?;
         let callback = copy[FIRST_CALLBACK..].iter_mut().find(|word| !word.is_null())?;
-        POST_LOAD.store(core::mem::replace(callback, post_load as Opaque), Ordering::Relaxed);
+        let own_post_load = core::mem::replace(callback, post_load as Opaque);
         DESCRIPTION = copy;
         *find_word(class.cast(), CLASS_WORDS, own)? = (&raw mut DESCRIPTION).cast();
+        POST_LOAD.store(own_post_load, Ordering::Relaxed);
     }
     Some(())
+}
+
+/// Returns whether the machine has no RTC that loading would change.
+pub fn loads_exactly() -> bool {
+    // SAFETY: the names are NUL-terminated.
+    let has_none = |qemu: &RiscV| unsafe {
+        (qemu.object_resolve_path_type)(c"".as_ptr(), RTC_TYPE.as_ptr(), null_mut()).is_null()
+    };
+    !POST_LOAD.load(Ordering::Relaxed).is_null() || RiscV::get().is_some_and(has_none)
 }
 
 unsafe extern "C" fn post_load(rtc: Opaque, version: c_int) -> c_int {
     // SAFETY: QEMU passes the device, and `intercept_loading` has stored the function.
     unsafe {
         // Any other state loads as it did when the recording or its digests were made.
-        if super::finish_loading() && version == RTC_VERSION && has_alarm(rtc) == Some(false) {
+        if super::finish_loading() && has_alarm(rtc) == Some(false) {
             return 0;
         }
         transmute::<Opaque, PostLoad>(POST_LOAD.load(Ordering::Relaxed))(rtc, version)

@@ -1,9 +1,9 @@
 //! Tests the snapshots of RISC-V guests, whose timers and floating-point flags QEMU does not save.
 
 use heddle_tests::assembler::Assembler;
-use heddle_tests::{Embedded, qemu_copy, qemu_path, root, run};
-use serde_json::Value;
-use std::path::Path;
+use heddle_tests::qemu_copy::{self, Bug};
+use heddle_tests::{CommandOutput, Embedded, qemu_path, root, run};
+use std::path::{Path, PathBuf};
 
 /// Moves `mtime`, sets a floating-point flag, and enables the RTC's interrupt. It then takes 600 interrupts from the ACLINT and from
 /// Sstc, and adds up the time, the flags and the pending interrupts in each.
@@ -24,32 +24,55 @@ tick:
     addi t2, t2, 211; sd t2, (s2); mret
 1:  addi t2, t2, 307; csrw 0x14d, t2; mret";
 
-/// Records the guest, adds two snapshots, and returns the report of a replay in three spans.
-fn replay_in_spans(qemu: &Path) -> Option<Value> {
+/// Divides 1 by 3 and drops the result. It prints the floating-point flags only at its end, after 30 dots.
+const DIVIDER: &str = "
+    .option arch, +d
+    li t0, 1 << 13; csrs mstatus, t0; li s1, 0x10000000; li s2, 30
+    li t0, 1; fcvt.d.w f1, t0; li t0, 3; fcvt.d.w f2, t0; fdiv.d f0, f1, f2; fmv.d.x f0, zero
+1:  li t0, '.'; sb t0, (s1); li t0, 50000
+2:  addi t0, t0, -1; bnez t0, 2b; addi s2, s2, -1; bnez s2, 1b
+    frflags t0; addi t0, t0, '0'; sb t0, (s1)
+    li t0, 0x100000; li t1, 0x5555; sw t1, (t0)
+1:  j 1b";
+
+/// Records `code`, adds two snapshots, and replays the three spans with `options`.
+fn replay_in_spans(qemu: &Path, code: &str, options: &str) -> Option<CommandOutput> {
     let files = Assembler::new()?;
-    files.elf("guest.elf", 0x8000_0000, GUEST);
+    files.elf("guest.elf", 0x8000_0000, code);
     let embedded = Embedded::default();
     let heddle = |line: &str| {
         run(embedded.command_with_qemu(qemu).current_dir(files.file("")).args(line.split_whitespace()), b"")
-            .expect(0)
     };
-    heddle(&format!(
-        "record qemu --name run -- {} -M virt -m 16 -bios none -nodefaults -display none -icount 3 -kernel guest.elf",
-        qemu.display()
-    ));
-    heddle("index run --snapshots 2");
-    Some(heddle("replay run --spans 3 -o json").json())
+    let machine =
+        "-M virt -m 16 -bios none -nodefaults -display none -serial stdio -icount 3 -kernel guest.elf";
+    heddle(&format!("record qemu --name run -- {} {machine}", qemu.display())).expect(0);
+    heddle("index run --snapshots 2").expect(0);
+    Some(heddle(&format!("replay run --spans 3 -o json {options}")))
 }
 
 #[test]
 fn spans_match_from_their_snapshots() {
     let later = [10, 11].map(|version| root().join(format!("target/qemu{version}/qemu-system-riscv64")));
     for qemu in [qemu_path("riscv64").into()].iter().chain(&later) {
-        let Some(report) = replay_in_spans(qemu) else { return };
+        let Some(output) = replay_in_spans(qemu, GUEST, "") else { return };
+        let report = output.expect(0).json();
         assert_eq!(report["proof"], "spans", "{}: {report}", qemu.display());
         assert_eq!(report["spans"].as_array().unwrap().len(), 3, "{report}");
-        assert!(!report["reason"].to_string().contains("power-on"), "{report}");
+        assert_eq!(report["reason"].as_str().unwrap_or_default(), "", "{report}");
     }
+}
+
+#[test]
+fn wrong_flag_is_found_although_the_next_span_starts_with_the_right_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let qemu = PathBuf::from(qemu_path("riscv64"));
+    let candidate =
+        qemu_copy::with_bug(&qemu, dir.path().join("copy"), Bug::Calls("float64_div", "float64_mul"));
+    let Some(output) = replay_in_spans(&qemu, DIVIDER, &format!("--against {}", candidate.display())) else {
+        return;
+    };
+    let report = output.expect(3).json();
+    assert!(report["divergence"].to_string().contains("fflags 0x1 / 0x0"), "{report}");
 }
 
 /// The snapshots of such a build lack the timers, as those of earlier releases of Heddle do.
@@ -57,6 +80,6 @@ fn spans_match_from_their_snapshots() {
 fn recording_of_a_stripped_build_is_not_split() {
     let dir = tempfile::tempdir().unwrap();
     let qemu = qemu_copy::stripped(qemu_path("riscv64"), dir.path().join("copy"));
-    let Some(report) = replay_in_spans(&qemu) else { return };
-    assert_eq!(report["spans"].as_array().unwrap().len(), 1, "{report}");
+    let Some(output) = replay_in_spans(&qemu, GUEST, "") else { return };
+    assert_eq!(output.expect(0).json()["spans"].as_array().unwrap().len(), 1);
 }

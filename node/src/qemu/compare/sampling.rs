@@ -13,7 +13,9 @@ use crate::qemu::disassembly;
 use crate::qemu::registers::{diff_registers, linear_pc, without_resume_flag};
 use crate::qemu::saved_fields::take_unshared_fields;
 use crate::qemu::snapshot::Captured;
-use crate::qemu::snapshot::difference::{Difference, difference, page_hashes, shared_difference};
+use crate::qemu::snapshot::difference::{
+    Difference, difference, omitted_differences, page_hashes, shared_difference,
+};
 use crate::qemu::span::{Overlay, QemuSpan};
 use crate::qemu::stepper::{Reached, Stepper};
 use crate::qemu::timeline::printed_bytes;
@@ -475,7 +477,8 @@ fn is_state_equal(a: &Side, b: &Side, x: &mut Stepper, y: &mut Stepper, inputs: 
 }
 
 fn are_equal(a: &Side, b: &Side, x: &Captured, y: &Captured, inputs: &Inputs) -> Result<bool> {
-    Ok(x.digest() == y.digest() || classify_differences(a, b, x, y, inputs)?.0.is_empty())
+    let is_same = x.digest() == y.digest() && omitted_differences(&x.root, &y.root).is_empty();
+    Ok(is_same || classify_differences(a, b, x, y, inputs)?.0.is_empty())
 }
 
 /// Compares two snapshots. Returns two lists: the differences in the guest's behaviour, and the RAM pages

@@ -10,7 +10,7 @@ use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::ring::Stage;
 use crate::qemu::process::{CLOSING_TIMEOUT, exit_code};
 use crate::qemu::registers::{parse_pc, without_resume_flag};
-use crate::qemu::snapshot::difference::abridge;
+use crate::qemu::snapshot::difference::{abridge, omitted_differences};
 use crate::qemu::snapshot::{Tracker, capture};
 use crate::qemu::span::ending::{Cause, Produced};
 use crate::qemu::span::launch::RunningReplay;
@@ -187,7 +187,10 @@ impl Judge<'_, '_> {
             return Ok(Some(self.tracer.divergence(DivergenceKind::WrongIcount, found, 0)));
         }
         let Some(digest) = span.digest else { return Ok(None) };
-        if self.build.capabilities().has(Quirk::LazyFloatFlags) && span.ends_with_float_flags()? {
+        let end = span.end_root()?;
+        if self.build.capabilities().has(Quirk::LazyFloatFlags)
+            && end.as_ref().is_some_and(|end| end.has_float_flags)
+        {
             qmp.store_float_flags()?;
             self.gaps.remove(&Gap::FloatFlags);
         }
@@ -202,15 +205,22 @@ impl Judge<'_, '_> {
             capture(&mut Tracker::default(), VM_STATE_CHECK, &scratch.vm_state(), &scratch.overlays)?;
         self.gaps.remove(&Gap::FinalState);
         self.gaps.extend(span.adaptation(self.build).map(|_| Gap::UnsharedFields));
+        let with_parts = end.filter(|end| !end.omitted.is_empty() && !captured.root.omitted.is_empty());
+        if with_parts.is_some() {
+            self.gaps.remove(&Gap::FloatFlags);
+        }
+        let has_other_parts =
+            with_parts.is_some_and(|end| !omitted_differences(&end, &captured.root).is_empty());
         // The digests can differ although a direct comparison of the two states finds no difference. Either QEMU has
         // rewritten its flash, or an older release of Heddle computed the recorded digest in another way.
-        let differs = match digest == captured.digest() {
+        let differs = match digest == captured.digest() && !has_other_parts {
             true => vec![],
             false => span
                 .differs_from_end(&captured, self.build, &mut self.unshared_fields)
                 .unwrap_or_else(|error| vec![format!("{error:#}")]),
         };
-        Ok(self.compare_digests(digest, captured.digest(), &differs))
+        let found = if has_other_parts { Hash::of(differs.concat().as_bytes()) } else { captured.digest() };
+        Ok(self.compare_digests(digest, found, &differs))
     }
 
     /// Judges a QEMU that has exited or is exiting.

@@ -137,7 +137,24 @@ pub fn difference(a: &Root, b: &Root, source: &mut dyn BlockSource) -> Result<Di
         }
         found.fields.extend(missing_blocks);
     }
+    found.fields.extend(omitted_differences(a, b));
     Ok(found)
+}
+
+/// Compares [`Root::omitted`], which no digest covers, if both snapshots have it. `node/tap/riscv.rs` has the format.
+pub(crate) fn omitted_differences(a: &Root, b: &Root) -> Vec<(String, String, String)> {
+    let harts = a.omitted.first().map_or(0, |harts| *harts as usize);
+    let path = |index: usize| match index {
+        0 => "aclint.0#harts".into(),
+        1 => "aclint.0#time_delta".into(),
+        _ if index - 2 < harts => format!("cpu.{}#fflags", index - 2),
+        _ => format!("timer.0#deadline[{}]", index - 2 - harts),
+    };
+    let pairs = a.omitted.iter().zip(&b.omitted).enumerate();
+    pairs
+        .filter(|(_, (a, b))| a != b)
+        .map(|(index, (a, b))| (path(index), format!("{a:#x}"), format!("{b:#x}")))
+        .collect()
 }
 
 /// Like [`difference`], for snapshots of two releases of QEMU. Omits the differences that the machines had at
@@ -154,7 +171,7 @@ pub(crate) fn shared_difference(
     let line = |DifferingField { path, values: [x, y] }| {
         (path, format_value(x.as_ref(), y.as_ref()), format_value(y.as_ref(), x.as_ref()))
     };
-    found.fields = differing.into_iter().map(line).collect();
+    found.fields = differing.into_iter().map(line).chain(omitted_differences(a, b)).collect();
     Ok(found)
 }
 

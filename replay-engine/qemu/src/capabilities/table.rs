@@ -72,6 +72,8 @@ pub enum Quirk {
     InexactTimer,
     /// Without the tap, a snapshot lacks the pending timer, so a replay stalls where that timer has fired.
     OmitsTimer,
+    /// Snapshots are complete once the tap has added the timers. Other boards also have devices that QEMU does not save.
+    CompletedByTap,
     /// Timers that are overdue in a loaded state fire too early, unless the state's clock is held.
     RunsTimersWhenLoading,
     /// Loading a state fills the VLAN filter of a virtio-net device that no driver has started. Late stable releases do not.
@@ -125,13 +127,14 @@ const CORTEX_M: &str = "!mps3-an536 ast1030* b-l475e* emcraft* lm3s* max78000* m
                         olimex-stm32* stm32*";
 
 /// The board that QEMU creates without `-machine`, for the architectures where a row depends on it.
-pub(super) const DEFAULT_BOARDS: [(&str, &str); 6] = [
+pub(super) const DEFAULT_BOARDS: [(&str, &str); 7] = [
     (X86, "pc"),
     ("ppc64*", "pseries"),
     ("ppc", "g3beige"),
     ("s390x", "s390-ccw-virtio"),
     ("mips*", "malta"),
     ("alpha", "clipper"),
+    ("riscv*", "spike"),
 ];
 
 /// If several rows give a value for one quirk, the first that applies counts.
@@ -187,6 +190,7 @@ pub(super) const ROWS: &[Row] = &[
     (UnreliableSnapshots, ALL, "*", "lm3s* vexpress-a9 powernv* ppce500 g3beige mac99 s390* malta clipper"),
     (InexactTimer, ALL, "riscv*", "*"),
     (OmitsTimer, before((11, 0)), "riscv*", "*"),
+    (CompletedByTap, ALL, "riscv*", "virt spike"),
     (RunsTimersWhenLoading, since((11, 0)), "*", "*"),
     (InvertsMachineCheck, since((9, 0)), "*", "*"),
     (FillsVlanFilter, before((10, 1)), "*", "*"),

@@ -89,7 +89,8 @@ impl Plan {
         let devices = self.arguments.windows(2).filter_map(|pair| device_of(&pair[0], &pair[1]));
         let mut names = Vec::from_iter(devices.filter(|name| faulty.contains(&name.as_str())));
         names.extend(self.has_faulty_hpet.then(|| "the HPET".into()));
-        names.extend((qemu.has(Quirk::InexactTimer) && !has_symbols).then(|| "RISC-V's timer".into()));
+        let has_timers = has_symbols && qemu.has(Quirk::CompletedByTap);
+        names.extend((qemu.has(Quirk::InexactTimer) && !has_timers).then(|| "RISC-V's timer".into()));
         let is_listed = qemu.has(Quirk::UnreliableSnapshots);
         // Only the secure world of `vexpress-a9` has the fault.
         let is_cured = self.machine_properties().any(|(name, value)| name == "secure" && value == "off");
