@@ -33,6 +33,11 @@ pub struct PageTree {
 pub trait BlockSource {
     /// Returns the blocks in the order of `hashes`, or an error that names an unavailable block.
     fn blocks(&mut self, hashes: &[Hash]) -> Result<Vec<Vec<u8>>, String>;
+
+    /// Like [`BlockSource::blocks`], but a source that has the blocks in memory need not copy them.
+    fn shared_blocks(&mut self, hashes: &[Hash]) -> Result<Vec<Bytes>, String> {
+        Ok(self.blocks(hashes)?.into_iter().map(Bytes::from).collect())
+    }
 }
 
 /// Blocks held in memory, in the form that a [`Snapshot`](crate::Snapshot) provides.
@@ -179,13 +184,13 @@ impl PageTree {
         pages: usize,
         root: Hash,
         source: &mut dyn BlockSource,
-        mut page: impl FnMut(u32, &[u8]) -> Result<(), String>,
+        mut page: impl FnMut(u32, &Bytes) -> Result<(), String>,
     ) -> Result<PageTree, String> {
         let tree = PageTree::nodes(pages, root, source)?;
         let wanted: Vec<u32> = (0..pages as u32).filter(|page| tree.page(*page) != Hash::ZERO).collect();
         for batch in wanted.chunks(FETCH_BATCH) {
             let hashes: Vec<Hash> = batch.iter().map(|page| tree.page(*page)).collect();
-            for (index, bytes) in batch.iter().zip(source.blocks(&hashes)?) {
+            for (index, bytes) in batch.iter().zip(source.shared_blocks(&hashes)?) {
                 page(*index, &bytes)?;
             }
         }

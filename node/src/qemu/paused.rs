@@ -237,7 +237,7 @@ pub(crate) fn kernel_symbols(
     let main = root.ram.iter().filter(is_main).find(|(name, ..)| name.ends_with("ram")).or_else(largest);
     let Some((_, bytes, tree)) = main else { return Ok(None) };
     let mut ram = vec![0; (*bytes as usize).next_multiple_of(PAGE)];
-    let store = |page: u32, bytes: &[u8]| {
+    let store = |page: u32, bytes: &bytes::Bytes| {
         let to = ram.as_chunks_mut::<PAGE>().0.get_mut(page as usize).filter(|_| bytes.len() == PAGE);
         to.map(|to| to.copy_from_slice(bytes))
             .ok_or_else(|| "the snapshot has an invalid RAM page".to_string())

@@ -8,6 +8,9 @@
 
 pub mod difference;
 pub mod qcow2;
+mod ram;
+
+pub use ram::Tracker;
 
 use crate::delivery::snapshots;
 use crate::qemu::snapshot::qcow2::{CLUSTER, Cluster, Contents, NewSnapshot, Qcow2};
@@ -21,12 +24,12 @@ use heddle_qemu::adaptation::fields::ResetStates;
 use heddle_qemu::capabilities::{Capabilities, Quirk};
 use heddle_qemu::saved_state;
 use heddle_qemu::vmstate::{self, PAGE, VmState, WithoutRam};
-use heddle_replay_engine::page_hash::{page_hash, page_hashes};
+use heddle_replay_engine::page_hash::page_hash;
 use heddle_replay_engine::page_tree::{BlockSource, PageTree};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{ErrorKind, Read};
+use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -34,9 +37,8 @@ use std::path::{Path, PathBuf};
 pub const VM_STATE: &str = "heddle-vmstate";
 const VERSION: u32 = 1;
 const BLOB_BLOCK: usize = 64 << 10;
-/// The number of pages hashed in one batch. It equals the number of pages that one second-level node of the
-/// page tree covers.
-const HASH_BATCH_PAGES: usize = 1 << 14;
+/// The amount of a VM state that is written at a time.
+const WRITE_BYTES: usize = 256 << 10;
 /// Limits that keep a corrupt root block from causing huge allocations.
 const RAM_BYTES_MAX: u64 = 64 << 30;
 const BLOB_BYTES_MAX: u64 = 256 << 20;
@@ -146,12 +148,6 @@ impl Captured {
     }
 }
 
-/// Keeps the page trees between snapshots, so that each snapshot emits only the pages that changed.
-#[derive(Default)]
-pub struct Tracker {
-    trees: BTreeMap<String, (u64, PageTree)>,
-}
-
 fn put_blob(blocks: &mut Vec<(Hash, Bytes)>, bytes: &[u8]) -> Blob {
     let hashes = bytes.chunks(BLOB_BLOCK).map(|part| {
         let hash = Hash::of(part);
@@ -163,13 +159,25 @@ fn put_blob(blocks: &mut Vec<(Hash, Bytes)>, bytes: &[u8]) -> Blob {
 
 /// Reads snapshot `name` from QEMU's VM state file and disk overlays, and splits it into blocks.
 pub fn capture(tracker: &mut Tracker, name: &str, vm_state: &Path, disks: &[PathBuf]) -> Result<Captured> {
-    split(tracker, name, vm_state, disks, true)
+    split(tracker, name, vm_state, disks, Purpose::Restore)
 }
 
 /// Like [`capture`], but also accepts a state that a replay saved in the middle of an event. The result can be
 /// compared with another state, but must not be stored or restored.
 pub(crate) fn capture_for_comparison(name: &str, vm_state: &Path, disks: &[PathBuf]) -> Result<Captured> {
-    split(&mut Tracker::default(), name, vm_state, disks, false)
+    split(&mut Tracker::default(), name, vm_state, disks, Purpose::Compare)
+}
+
+/// Like [`capture`], but the result lacks the contents of the RAM pages.
+pub(crate) fn capture_digest(name: &str, vm_state: &Path, disks: &[PathBuf]) -> Result<Captured> {
+    split(&mut Tracker::default(), name, vm_state, disks, Purpose::Digest)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Restore,
+    Compare,
+    Digest,
 }
 
 fn split(
@@ -177,39 +185,21 @@ fn split(
     name: &str,
     vm_state: &Path,
     disks: &[PathBuf],
-    must_restore: bool,
+    purpose: Purpose,
 ) -> Result<Captured> {
+    let must_restore = purpose != Purpose::Compare;
     let open = |path: &Path| File::open(path).with_context(|| format!("cannot open {}", path.display()));
     let file = open(vm_state)?;
     let container = Qcow2::open(&file)?;
-    let mut bytes = container.vm_state(&container.snapshot(name)?)?;
+    let (pages, mut bytes) =
+        tracker.read(&container, &container.snapshot(name)?, purpose != Purpose::Digest)?;
     let mut state = VmState::parse(&bytes)?;
     if let Some((range, executed)) = state.icount_correction() {
         bytes[range].copy_from_slice(&executed.to_be_bytes());
         state = VmState::parse(&bytes)?;
     }
     let mut blocks = vec![];
-    let mut ram = vec![];
-    for (index, block) in state.ram.iter().enumerate() {
-        let fresh = || (block.bytes, PageTree::new(block.pages.len()));
-        let (bytes, tree) = tracker.trees.entry(block.name.clone()).or_insert_with(fresh);
-        if *bytes != block.bytes {
-            (*bytes, *tree) = fresh();
-        }
-        let pages: Vec<usize> = (0..block.pages.len()).collect();
-        for part in pages.chunks(HASH_BATCH_PAGES) {
-            let bytes = |page: &usize| (*page as u32, state.page(index, *page).unwrap_or_default());
-            tree.update(page_hashes(part.iter().map(bytes)));
-        }
-        let (changed, nodes) = tree.take_changed();
-        for page in changed {
-            if let Some(bytes) = state.page(index, page as usize).filter(|_| tree.page(page) != Hash::ZERO) {
-                blocks.push((tree.page(page), Bytes::copy_from_slice(bytes)));
-            }
-        }
-        blocks.extend(nodes);
-        ram.push((block.name.clone(), block.bytes, tree.root()));
-    }
+    let ram = tracker.update(&state.ram, pages, &mut blocks);
     let mut leaves = state.leaves();
     let mut disk_blobs = vec![];
     for (index, path) in disks.iter().enumerate() {
@@ -393,15 +383,15 @@ fn clusters(list: &[u8]) -> impl Iterator<Item = (u64, Hash)> {
 }
 
 /// Returns the pages of one RAM block of a snapshot. Pages of zeros are `None`.
-pub fn pages(root: &Root, block: usize, source: &mut dyn BlockSource) -> Result<Vec<Option<Vec<u8>>>> {
+fn pages(root: &Root, block: usize, source: &mut dyn BlockSource) -> Result<Vec<Option<Bytes>>> {
     let (_, bytes, tree) = &root.ram[block];
     let count = bytes.div_ceil(PAGE as u64) as usize;
-    let mut found: Vec<Option<Vec<u8>>> = vec![None; count];
+    let mut found: Vec<Option<Bytes>> = vec![None; count];
     PageTree::restore(count, *tree, source, |page, bytes| {
         if bytes.len() != PAGE {
             return Err(format!("a RAM page has {} bytes instead of {PAGE}", bytes.len()));
         }
-        found[page as usize] = Some(bytes.to_vec());
+        found[page as usize] = Some(bytes.clone());
         Ok(())
     })
     .map_err(|error| anyhow!(error))?;
@@ -452,12 +442,9 @@ pub fn restore(
             .context("the snapshot has no clock")?;
     }
     let ram = (0..root.ram.len()).map(|block| pages(root, block, source)).collect::<Result<Vec<_>>>()?;
-    let names: Vec<(String, u64)> = root.ram.iter().map(|(name, bytes, _)| (name.clone(), *bytes)).collect();
-    let mut stream = vec![];
-    vmstate::assemble(&mut stream, &parts, &names, |block, page| ram[block][page].as_deref())?;
     let icount = root.position.icount;
-    let snapshot = NewSnapshot { name: VM_STATE, icount, clusters: vec![], vm_state: &stream };
-    write_vm_state(vm_state, Some(snapshot))?;
+    let snapshot = Some(NewSnapshot { name: VM_STATE, icount, clusters: vec![], vm_state: &[] });
+    qcow2::write_with(vm_state, &vm_state_contents(snapshot), |file| write_stream(file, root, &parts, &ram))?;
     if let Some(packets) = &root.packets {
         std::fs::write(root.tap_file(PACKETS, vm_state), [&get_blob(packets, source)?, PACKETS_END].concat())
             .context("cannot write the waiting network packets")?;
@@ -488,6 +475,23 @@ pub fn restore(
     Ok(())
 }
 
+/// Writes the VM state that consists of `parts` and of the pages of each block of `root`.
+fn write_stream(mut file: &File, root: &Root, parts: &WithoutRam, ram: &[Vec<Option<Bytes>>]) -> Result<()> {
+    let names = Vec::from_iter(root.ram.iter().map(|(name, bytes, _)| (name.clone(), *bytes)));
+    let mut buffer = vec![];
+    let mut written = Ok(());
+    let drain = |buffer: &mut Vec<u8>| {
+        if buffer.len() >= WRITE_BYTES {
+            if written.is_ok() {
+                written = file.write_all(&buffer[..WRITE_BYTES]);
+            }
+            buffer.drain(..WRITE_BYTES);
+        }
+    };
+    vmstate::assemble_with(&mut buffer, parts, &names, |block, page| ram[block][page].as_deref(), drain)?;
+    Ok(written.and_then(|()| file.write_all(&buffer))?)
+}
+
 /// Creates a qcow2 overlay with `base` as its backing file.
 pub fn write_overlay(
     path: &Path,
@@ -502,7 +506,11 @@ pub fn write_overlay(
 
 /// Creates the qcow2 file in which QEMU saves VM states.
 pub fn write_vm_state(path: &Path, snapshot: Option<NewSnapshot>) -> Result<()> {
-    qcow2::write(path, &Contents { guest_bytes: 1 << 20, backing: None, snapshot })
+    qcow2::write(path, &vm_state_contents(snapshot))
+}
+
+fn vm_state_contents(snapshot: Option<NewSnapshot>) -> Contents {
+    Contents { guest_bytes: 1 << 20, backing: None, snapshot }
 }
 
 #[cfg(test)]

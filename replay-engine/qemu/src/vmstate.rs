@@ -21,11 +21,13 @@ mod described;
 mod description;
 mod dispatch_count;
 mod loading;
+mod pages;
 mod undescribed;
 
-pub use assemble::{WithoutRam, assemble};
+pub use assemble::{WithoutRam, assemble, assemble_with};
 use description::{Description, description, page_size};
 use heddle_proto::Hash;
+pub use pages::{PageSink, extract_pages};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -369,6 +371,11 @@ impl<'a> VmState<'a> {
             None => to.fill(0),
         }
         true
+    }
+
+    /// Returns the size of the guest architecture's pages, in bytes.
+    pub fn page_size(&self) -> usize {
+        self.page_size
     }
 
     /// Returns the contents of a page, or `None` if the page is all zeros or does not exist.

@@ -148,7 +148,7 @@ fn unread_input_of_one_port_does_not_keep_the_guest_waiting() {
 fn timer_that_never_expires_is_not_reached() {
     let Some(guest) = Guest::new("li t0, -1; sd t0, (s3); wfi", QEMU.into()) else { return };
     let line = format!("record qemu --timeout 1s -- {QEMU} {MACHINE} {SLEEP_OFF}");
-    assert_eq!(guest.heddle(&line, b"").expect(1).out, "");
+    assert_eq!(guest.heddle(&line, b"").expect(8).out, "");
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn no_timeout_expires_during_a_disk_request() {
 fn guest_that_idles_for_ever_slows_down() {
     let Some(guest) = is_full().then(|| Guest::new(IDLER, QEMU.into())).flatten() else { return };
     let line = format!("record qemu --timeout 40s --name idle -- {QEMU} {MACHINE} {SLEEP_OFF}");
-    guest.heddle(&line, b"").expect(1);
+    guest.heddle(&line, b"").expect(8);
     let instructions =
         guest.heddle("get recording idle -o json", b"").expect(0).json()["instructions"].clone();
     let periods = instructions.as_u64().unwrap() / 14;

@@ -251,8 +251,11 @@ impl BlockCache {
 /// Blocks the calling thread, so it must be used on a replay thread and never on a Tokio worker thread.
 impl BlockSource for BlockCache {
     fn blocks(&mut self, hashes: &[Hash]) -> Result<Vec<Vec<u8>>, String> {
-        let blocks = self.block_on(self.get(hashes)).map_err(|error| format!("{error:#}"))?;
-        Ok(blocks.into_iter().map(|block| block.to_vec()).collect())
+        Ok(self.shared_blocks(hashes)?.into_iter().map(|block| block.to_vec()).collect())
+    }
+
+    fn shared_blocks(&mut self, hashes: &[Hash]) -> Result<Vec<Bytes>, String> {
+        self.block_on(self.get(hashes)).map_err(|error| format!("{error:#}"))
     }
 }
 

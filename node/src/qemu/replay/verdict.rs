@@ -10,8 +10,8 @@ use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::ring::Stage;
 use crate::qemu::process::{CLOSING_TIMEOUT, exit_code};
 use crate::qemu::registers::{parse_pc, without_resume_flag};
+use crate::qemu::snapshot::capture_digest;
 use crate::qemu::snapshot::difference::{abridge, omitted_differences};
-use crate::qemu::snapshot::{Tracker, capture};
 use crate::qemu::span::ending::{Cause, Produced};
 use crate::qemu::span::launch::RunningReplay;
 use crate::qemu::span::{DIFFERENCES_SHOWN, QemuSpan};
@@ -201,8 +201,7 @@ impl Judge<'_, '_> {
                 "an unfinished I/O request".into(),
             ));
         }
-        let captured =
-            capture(&mut Tracker::default(), VM_STATE_CHECK, &scratch.vm_state(), &scratch.overlays)?;
+        let captured = capture_digest(VM_STATE_CHECK, &scratch.vm_state(), &scratch.overlays)?;
         self.gaps.remove(&Gap::FinalState);
         self.gaps.extend(span.adaptation(self.build).map(|_| Gap::UnsharedFields));
         let with_parts = end.filter(|end| !end.omitted.is_empty() && !captured.root.omitted.is_empty());
@@ -291,9 +290,10 @@ impl Judge<'_, '_> {
         let mut found = parse(replayed);
         found.add_unnamed_ram(replayed, &expected);
         let mut differs = vec![];
-        // A snapshot omits these flags, so only a replay from power-on has them.
+        // QEMU's state omits these flags, so a replay from a snapshot has them only if the tap has saved them.
+        let has_flags = self.span.start.as_ref().is_none_or(|root| !root.omitted.is_empty());
         let flags = expected.take_riscv_flags().zip(found.take_riscv_flags());
-        if let Some((expected, found)) = flags.filter(|_| self.span.start.is_none()) {
+        if let Some((expected, found)) = flags.filter(|_| has_flags) {
             differs = expected.differences(&found);
             self.gaps.remove(&Gap::FloatFlags);
         }

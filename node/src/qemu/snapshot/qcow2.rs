@@ -16,7 +16,7 @@ pub(crate) use current::next_data;
 
 use anyhow::{Context, Result, bail, ensure};
 use std::fs::File;
-use std::io::{BufWriter, Write};
+use std::io::{BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
@@ -240,32 +240,21 @@ impl<'f> Qcow2<'f> {
 
     /// Reads a snapshot's VM state.
     pub fn vm_state(&self, snapshot: &Snapshot) -> Result<Vec<u8>> {
-        let first = vm_state_table(snapshot.guest_bytes, self.cluster) * (self.cluster / 8);
-        let count = snapshot.vm_state_bytes.div_ceil(self.cluster);
-        let mut bytes = vec![0; usize::try_from(snapshot.vm_state_bytes)?];
-        let clusters = self.clusters_from(snapshot, first, first + count)?;
-        // Combine adjacent clusters into a single read.
-        let mut run: Option<(usize, u64, u64)> = None;
-        let mut flush = |run: Option<(usize, u64, u64)>| -> Result<()> {
-            let Some((at, offset, len)) = run else { return Ok(()) };
-            let end = bytes.len().min(at + len as usize);
-            self.file.read_exact_at(&mut bytes[at..end], offset).context("cannot read the VM state")
-        };
-        for (index, cluster) in clusters {
-            let Cluster::At(offset) = cluster else { continue };
-            let at = ((index - first) * self.cluster) as usize;
-            run = match run {
-                Some((from, start, len)) if start + len == offset && from + len as usize == at => {
-                    Some((from, start, len + self.cluster))
-                }
-                other => {
-                    flush(other)?;
-                    Some((at, offset, self.cluster))
-                }
-            };
-        }
-        flush(run)?;
+        let mut bytes = Vec::with_capacity(usize::try_from(snapshot.vm_state_bytes)?);
+        self.read_vm_state(snapshot)?.read_to_end(&mut bytes).context("cannot read the VM state")?;
         Ok(bytes)
+    }
+
+    /// Returns a reader of a snapshot's VM state.
+    pub fn read_vm_state(&self, snapshot: &Snapshot) -> Result<impl Read + use<'f>> {
+        let first = vm_state_table(snapshot.guest_bytes, self.cluster) * (self.cluster / 8);
+        let mut clusters =
+            vec![Cluster::Zero; usize::try_from(snapshot.vm_state_bytes.div_ceil(self.cluster))?];
+        for (index, cluster) in self.clusters_from(snapshot, first, first + clusters.len() as u64)? {
+            clusters[(index - first) as usize] = cluster;
+        }
+        Ok(ClusterReader { file: self.file, cluster_bytes: self.cluster, clusters, at: 0 }
+            .take(snapshot.vm_state_bytes))
     }
 
     /// Frees the disk space of a snapshot's VM state by punching holes in the file. This is safe because QEMU
@@ -285,6 +274,28 @@ impl<'f> Qcow2<'f> {
             }
         }
         Ok(())
+    }
+}
+
+/// Reads a list of clusters as one stream.
+struct ClusterReader<'f> {
+    file: &'f File,
+    cluster_bytes: u64,
+    clusters: Vec<Cluster>,
+    at: u64,
+}
+
+impl Read for ClusterReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        let within = self.at % self.cluster_bytes;
+        let count = buffer.len().min((self.cluster_bytes - within) as usize);
+        match self.clusters.get((self.at / self.cluster_bytes) as usize) {
+            Some(Cluster::At(offset)) => self.file.read_exact_at(&mut buffer[..count], offset + within)?,
+            Some(Cluster::Zero) => buffer[..count].fill(0),
+            None => return Ok(0),
+        }
+        self.at += count as u64;
+        Ok(count)
     }
 }
 
@@ -331,8 +342,22 @@ impl Layout {
 
 /// Creates a qcow2 image at `path`, which must not exist.
 pub fn write(path: &Path, contents: &Contents) -> Result<()> {
-    let file = File::create_new(path).with_context(|| format!("cannot create {}", path.display()))?;
+    write_with(path, contents, |_| Ok(()))
+}
+
+/// Like [`write()`], but lets `append` write more of the snapshot's VM state.
+pub fn write_with(path: &Path, contents: &Contents, append: impl FnOnce(&File) -> Result<()>) -> Result<()> {
+    let mut file = File::create_new(path).with_context(|| format!("cannot create {}", path.display()))?;
+    let context = || format!("cannot write {}", path.display());
     let mut layout = Layout { next: 1 };
+    // The VM state directly follows the header, because the place of everything else depends on its size.
+    let vm_state_at = file.seek(SeekFrom::Start(CLUSTER as u64)).with_context(context)?;
+    file.write_all(contents.snapshot.as_ref().map_or(&[], |snapshot| snapshot.vm_state))
+        .with_context(context)?;
+    append(&file).with_context(context)?;
+    let vm_state_bytes = file.stream_position().with_context(context)? - vm_state_at;
+    let vm_clusters = vm_state_bytes.div_ceil(CLUSTER as u64);
+    layout.take(vm_clusters);
     let guest_tables = vm_state_table(contents.guest_bytes, CLUSTER as u64);
     let l1_bytes = guest_tables.max(1) * 8;
     let l1_at = layout.take(l1_bytes.div_ceil(CLUSTER as u64));
@@ -340,19 +365,13 @@ pub fn write(path: &Path, contents: &Contents) -> Result<()> {
     let mut data: Vec<&[u8]> = vec![];
     let mut snapshot_at = 0;
     if let Some(snapshot) = &contents.snapshot {
-        let vm_clusters = snapshot.vm_state.chunks(CLUSTER).enumerate();
         let first = guest_tables * L2_ENTRIES;
-        let all = snapshot
-            .clusters
-            .iter()
-            .copied()
-            .chain(vm_clusters.map(|(index, bytes)| (first + index as u64, Some(bytes))));
-        let last = all.clone().map(|(index, _)| index).max();
+        let indexes = snapshot.clusters.iter().map(|(index, _)| *index).chain(first..first + vm_clusters);
+        let last = indexes.clone().max();
         let l1_entries = last.map_or(0, |last| last / L2_ENTRIES + 1).max(guest_tables).max(1);
         let own_l1_at = layout.take((l1_entries * 8).div_ceil(CLUSTER as u64));
         snapshot_at = layout.take(1);
-        let used: std::collections::BTreeSet<u64> =
-            all.clone().map(|(index, _)| index / L2_ENTRIES).collect();
+        let used: std::collections::BTreeSet<u64> = indexes.map(|index| index / L2_ENTRIES).collect();
         let l2_at: std::collections::BTreeMap<u64, u64> =
             used.into_iter().map(|table| (table, layout.take(1))).collect();
         let mut l1 = vec![0; l1_entries as usize * 8];
@@ -361,7 +380,13 @@ pub fn write(path: &Path, contents: &Contents) -> Result<()> {
             l1[*table as usize * 8..][..8].copy_from_slice(&(at | COPIED).to_be_bytes());
             l2s.insert(*table, vec![0; CLUSTER]);
         }
-        for (index, bytes) in all {
+        let mut map = |index: u64, entry: u64| {
+            let l2 = l2s.get_mut(&(index / L2_ENTRIES)).expect("every cluster index has an L2 table");
+            l2[(index % L2_ENTRIES) as usize * 8..][..8].copy_from_slice(&entry.to_be_bytes());
+        };
+        (0..vm_clusters)
+            .for_each(|index| map(first + index, (vm_state_at + index * CLUSTER as u64) | COPIED));
+        for &(index, bytes) in &snapshot.clusters {
             let entry = match bytes {
                 Some(bytes) => {
                     ensure!(
@@ -374,11 +399,13 @@ pub fn write(path: &Path, contents: &Contents) -> Result<()> {
                 }
                 None => ZERO,
             };
-            let l2 = l2s.get_mut(&(index / L2_ENTRIES)).expect("every cluster index has an L2 table");
-            l2[(index % L2_ENTRIES) as usize * 8..][..8].copy_from_slice(&entry.to_be_bytes());
+            map(index, entry);
         }
         tables.push((own_l1_at, l1));
-        tables.push((snapshot_at, snapshot_entry(snapshot, own_l1_at, l1_entries, contents.guest_bytes)));
+        tables.push((
+            snapshot_at,
+            snapshot_entry(snapshot, vm_state_bytes, own_l1_at, l1_entries, contents.guest_bytes),
+        ));
         tables.extend(l2s.into_iter().map(|(table, bytes)| (l2_at[&table], bytes)));
     }
     // The refcount blocks must also cover themselves and the refcount table.
@@ -392,7 +419,6 @@ pub fn write(path: &Path, contents: &Contents) -> Result<()> {
     let refcount_table_at = layout.take(1);
     let refcount_blocks_at = layout.take(blocks);
     let header = header(contents, l1_at, guest_tables.max(1), refcount_table_at, snapshot_at);
-    let context = || format!("cannot write {}", path.display());
     file.write_all_at(&header, 0).with_context(context)?;
     file.write_all_at(&vec![0; l1_bytes as usize], l1_at).with_context(context)?;
     for (at, bytes) in &tables {
@@ -414,7 +440,6 @@ pub fn write(path: &Path, contents: &Contents) -> Result<()> {
 
 /// Writes the data clusters in one sequential pass. They are contiguous and end at cluster `data_end`.
 fn write_data(file: &File, data: &[&[u8]], data_end: u64) -> std::io::Result<()> {
-    use std::io::{Seek, SeekFrom};
     let first = data_end - data.len() as u64;
     let mut out = BufWriter::with_capacity(1 << 20, file);
     out.seek(SeekFrom::Start(first * CLUSTER as u64))?;
@@ -462,7 +487,13 @@ fn header(contents: &Contents, l1_at: u64, l1_entries: u64, refcounts_at: u64, s
     out
 }
 
-fn snapshot_entry(snapshot: &NewSnapshot, l1_at: u64, l1_entries: u64, guest_bytes: u64) -> Vec<u8> {
+fn snapshot_entry(
+    snapshot: &NewSnapshot,
+    vm_state: u64,
+    l1_at: u64,
+    l1_entries: u64,
+    guest_bytes: u64,
+) -> Vec<u8> {
     let mut out = vec![];
     out.extend_from_slice(&l1_at.to_be_bytes());
     out.extend_from_slice(&(l1_entries as u32).to_be_bytes());
@@ -470,7 +501,6 @@ fn snapshot_entry(snapshot: &NewSnapshot, l1_at: u64, l1_entries: u64, guest_byt
     out.extend_from_slice(&(snapshot.name.len() as u16).to_be_bytes());
     // Leave the date and the VM clock zero, because QEMU only displays them.
     out.extend_from_slice(&[0; 16]);
-    let vm_state = snapshot.vm_state.len() as u64;
     out.extend_from_slice(&u32::try_from(vm_state).unwrap_or(0).to_be_bytes());
     out.extend_from_slice(&24u32.to_be_bytes());
     out.extend_from_slice(&vm_state.to_be_bytes());

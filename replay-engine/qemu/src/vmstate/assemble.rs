@@ -26,6 +26,17 @@ pub fn assemble<'p>(
     ram: &[(String, u64)],
     page: impl Fn(usize, usize) -> Option<&'p [u8]>,
 ) -> Result<(), VmStateError> {
+    assemble_with(out, parts, ram, page, |_| {})
+}
+
+/// Like [`assemble`], but passes `out` to `drain` after each page, which may then empty it.
+pub fn assemble_with<'p>(
+    out: &mut Vec<u8>,
+    parts: &WithoutRam,
+    ram: &[(String, u64)],
+    page: impl Fn(usize, usize) -> Option<&'p [u8]>,
+    mut drain: impl FnMut(&mut Vec<u8>),
+) -> Result<(), VmStateError> {
     let id = parts
         .ram_header
         .get(..4)
@@ -52,9 +63,8 @@ pub fn assemble<'p>(
         for address in (0..*bytes).step_by(size) {
             // The guest architecture's page may be smaller or larger than Heddle's 4 KiB stored page.
             let first = address as usize / PAGE;
-            let stored: Vec<Option<&[u8]>> =
-                (first..first + size.div_ceil(PAGE)).map(|at| page(block, at)).collect();
-            let has_bytes = stored.iter().any(Option::is_some);
+            let stored = (first..first + size.div_ceil(PAGE)).map(|at| page(block, at));
+            let has_bytes = stored.clone().any(|bytes| bytes.is_some());
             let same = if address == 0 { 0 } else { 0x20 };
             let flags = if has_bytes { 0x08 } else { 0x02 };
             out.extend_from_slice(&(address | flags | same).to_be_bytes());
@@ -70,6 +80,7 @@ pub fn assemble<'p>(
                 let part = within..(within + size).min(PAGE);
                 out.extend_from_slice(&bytes.unwrap_or(&[0; PAGE])[part]);
             }
+            drain(out);
         }
     }
     out.extend_from_slice(&0x10u64.to_be_bytes());
