@@ -286,6 +286,16 @@ impl Chunk {
 
     /// Decodes the events.
     pub fn events(&self) -> Result<Vec<Event>, ChunkError> {
+        let mut events = vec![];
+        self.append_events(0..u64::MAX, &mut events).map(|()| events)
+    }
+
+    /// Decodes and checks all events, and appends those whose indexes in the log are in `wanted`.
+    pub fn append_events(
+        &self,
+        wanted: std::ops::Range<u64>,
+        events: &mut Vec<Event>,
+    ) -> Result<(), ChunkError> {
         let raw_bytes = self.header.raw_bytes as usize;
         let raw = decompress(&self.bytes[HEADER_BYTES..], raw_bytes)
             .ok_or(ChunkError::Malformed("cannot decompress the payload"))?;
@@ -294,18 +304,7 @@ impl Chunk {
                 "the decompressed length differs from the length in the header",
             ));
         }
-        let events = columns::decode(&raw, &self.header)?;
-        if events.first().map(|e| e.icount) != Some(self.header.first_icount) {
-            return Err(ChunkError::Malformed(
-                "the first event's instruction count does not match the header",
-            ));
-        }
-        if events.last().map(|e| e.icount) != Some(self.header.last_icount) {
-            return Err(ChunkError::Malformed(
-                "the last event's instruction count does not match the header",
-            ));
-        }
-        Ok(events)
+        columns::decode(&raw, &self.header, wanted, events)
     }
 
     /// Checks that this chunk directly follows the chunk with the header `before`.

@@ -37,6 +37,8 @@ use std::path::{Path, PathBuf};
 pub const VM_STATE: &str = "heddle-vmstate";
 const VERSION: u32 = 1;
 const BLOB_BLOCK: usize = 64 << 10;
+/// The cluster size of the VM state file. It is small because QEMU pads each write of a state to whole clusters.
+const VM_STATE_CLUSTER: usize = 16 << 10;
 /// The amount of a VM state that is written at a time.
 const WRITE_BYTES: usize = 256 << 10;
 /// Limits that keep a corrupt root block from causing huge allocations.
@@ -444,7 +446,9 @@ pub fn restore(
     let ram = (0..root.ram.len()).map(|block| pages(root, block, source)).collect::<Result<Vec<_>>>()?;
     let icount = root.position.icount;
     let snapshot = Some(NewSnapshot { name: VM_STATE, icount, clusters: vec![], vm_state: &[] });
-    qcow2::write_with(vm_state, &vm_state_contents(snapshot), |file| write_stream(file, root, &parts, &ram))?;
+    qcow2::write_with(vm_state, &vm_state_contents(snapshot), VM_STATE_CLUSTER, |file| {
+        write_stream(file, root, &parts, &ram)
+    })?;
     if let Some(packets) = &root.packets {
         std::fs::write(root.tap_file(PACKETS, vm_state), [&get_blob(packets, source)?, PACKETS_END].concat())
             .context("cannot write the waiting network packets")?;
@@ -506,7 +510,7 @@ pub fn write_overlay(
 
 /// Creates the qcow2 file in which QEMU saves VM states.
 pub fn write_vm_state(path: &Path, snapshot: Option<NewSnapshot>) -> Result<()> {
-    qcow2::write(path, &vm_state_contents(snapshot))
+    qcow2::write_with(path, &vm_state_contents(snapshot), VM_STATE_CLUSTER, |_| Ok(()))
 }
 
 fn vm_state_contents(snapshot: Option<NewSnapshot>) -> Contents {

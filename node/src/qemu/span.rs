@@ -486,13 +486,13 @@ async fn read_events(blocks: &BlockCache, id: RecordingId, from: u64, to: u64) -
         return Ok(vec![]);
     }
     let chunks = blocks.log(id, from, to).await?;
-    let mut events = vec![];
+    let stored: u64 = chunks.iter().map(|chunk| u64::from(chunk.header.events)).sum();
+    let mut events = Vec::with_capacity(stored.min(to - from) as usize);
     for chunk in &chunks {
         let first = chunk.header.first_event;
-        let found = chunk.events().with_context(|| format!("cannot decode the chunk at event {first}"))?;
-        let wanted = (from.saturating_sub(first) as usize).min(found.len())
-            ..(to.saturating_sub(first) as usize).min(found.len());
-        events.extend_from_slice(&found[wanted]);
+        chunk
+            .append_events(from..to, &mut events)
+            .with_context(|| format!("cannot decode the chunk at event {first}"))?;
     }
     ensure!(
         events.len() as u64 == to - from,

@@ -7,6 +7,7 @@
 use super::{ChunkError, ChunkHeader, Reader};
 use crate::event::{AsyncEvent, Body, CheckpointKind, ClockKind, Event, KINDS, Role};
 use crate::{Hash, QemuEvent};
+use std::ops::Range;
 
 const COLUMNS: usize = 4;
 
@@ -104,7 +105,12 @@ impl Columns {
 }
 
 /// Decodes the events of an uncompressed payload, which is untrusted input.
-pub(super) fn decode(raw: &[u8], header: &ChunkHeader) -> Result<Vec<Event>, ChunkError> {
+pub(super) fn decode(
+    raw: &[u8],
+    header: &ChunkHeader,
+    wanted: Range<u64>,
+    events: &mut Vec<Event>,
+) -> Result<(), ChunkError> {
     let mut r = Reader { bytes: raw, what: "columns" };
     let mut lengths = [0usize; 4];
     for length in &mut lengths {
@@ -118,16 +124,23 @@ pub(super) fn decode(raw: &[u8], header: &ChunkHeader) -> Result<Vec<Event>, Chu
     if r.have() != 0 || kinds.have() != header.events as usize {
         return Err(ChunkError::Malformed("the column lengths do not match the payload size or event count"));
     }
-    let mut events = Vec::with_capacity(kinds.have());
+    let within = |index: u64| index.saturating_sub(header.first_event).min(header.events.into()) as u32;
+    let wanted = within(wanted.start)..within(wanted.end);
+    events.reserve(wanted.len());
     let mut icount = header.first_icount;
     let mut last_value = [[0i64; 2]; KINDS];
     let mut counts = [0u32; KINDS];
-    for _ in 0..header.events {
+    for index in 0..header.events {
         let [kind] = kinds.array()?;
         let code = kind & 0x7f;
         let role = if kind >> 7 == 0 { Role::Vcpu } else { Role::Iothread };
         let delta = icounts.varint()?;
         icount = icount.checked_add(delta).ok_or(ChunkError::Malformed("icount overflows"))?;
+        if index == 0 && delta != 0 {
+            return Err(ChunkError::Malformed(
+                "the first event's instruction count does not match the header",
+            ));
+        }
         let count = counts.get_mut(code as usize).ok_or(ChunkError::Malformed("unknown event kind"))?;
         *count += 1;
         let mut slot_value = |slot: usize| {
@@ -181,12 +194,17 @@ pub(super) fn decode(raw: &[u8], header: &ChunkHeader) -> Result<Vec<Event>, Chu
                 Body::Qemu(event.ok_or(ChunkError::Malformed("a field of a QEMU event is out of range"))?)
             }
         };
-        events.push(Event { icount, role, body });
+        if wanted.contains(&index) {
+            events.push(Event { icount, role, body });
+        }
     }
     if icounts.have() + values.have() + bytes.have() != 0 || counts != header.counts {
         return Err(ChunkError::Malformed("columns do not match the header's counts"));
     }
-    Ok(events)
+    if header.events == 0 || icount != header.last_icount {
+        return Err(ChunkError::Malformed("the last event's instruction count does not match the header"));
+    }
+    Ok(())
 }
 
 fn put_varint(out: &mut Vec<u8>, mut value: u64) {

@@ -20,9 +20,8 @@ use std::io::{BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// The cluster size of the images written by this module, which is also QEMU's default.
+/// The cluster size of the disk images written by this module, which is also QEMU's default.
 pub const CLUSTER: usize = 64 << 10;
-const CLUSTER_BITS: u32 = 16;
 const L2_ENTRIES: u64 = CLUSTER as u64 / 8;
 const MAGIC: u32 = 0x5146_49fb;
 const OFFSET: u64 = 0x00ff_ffff_ffff_fe00;
@@ -266,12 +265,15 @@ impl<'f> Qcow2<'f> {
         use rustix::fs::{FallocateFlags, fallocate};
         let first = vm_state_table(snapshot.guest_bytes, self.cluster) * (self.cluster / 8);
         let count = snapshot.vm_state_bytes.div_ceil(self.cluster);
-        for (_, cluster) in self.clusters_from(snapshot, first, first + count)? {
-            if let Cluster::At(offset) = cluster {
-                let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-                fallocate(self.file, flags, offset, self.cluster)
-                    .context("cannot punch a hole in the qcow2 file")?;
-            }
+        let clusters = self.clusters_from(snapshot, first, first + count)?.into_iter();
+        let offsets = Vec::from_iter(clusters.filter_map(|(_, cluster)| match cluster {
+            Cluster::At(offset) => Some(offset),
+            Cluster::Zero => None,
+        }));
+        for run in offsets.chunk_by(|one, next| one + self.cluster == *next) {
+            let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            fallocate(self.file, flags, run[0], run.len() as u64 * self.cluster)
+                .context("cannot punch a hole in the qcow2 file")?;
         }
         Ok(())
     }
@@ -330,67 +332,74 @@ pub struct NewSnapshot<'a> {
 /// Allocates the clusters of a new image sequentially.
 struct Layout {
     next: u64,
+    cluster: usize,
 }
 
 impl Layout {
     fn take(&mut self, clusters: u64) -> u64 {
         let at = self.next;
         self.next += clusters;
-        at * CLUSTER as u64
+        at * self.cluster as u64
     }
 }
 
 /// Creates a qcow2 image at `path`, which must not exist.
 pub fn write(path: &Path, contents: &Contents) -> Result<()> {
-    write_with(path, contents, |_| Ok(()))
+    write_with(path, contents, CLUSTER, |_| Ok(()))
 }
 
-/// Like [`write()`], but lets `append` write more of the snapshot's VM state.
-pub fn write_with(path: &Path, contents: &Contents, append: impl FnOnce(&File) -> Result<()>) -> Result<()> {
+/// Like [`write()`], but with clusters of `cluster` bytes, and lets `append` write more of the snapshot's VM state.
+pub fn write_with(
+    path: &Path,
+    contents: &Contents,
+    cluster: usize,
+    append: impl FnOnce(&File) -> Result<()>,
+) -> Result<()> {
     let mut file = File::create_new(path).with_context(|| format!("cannot create {}", path.display()))?;
     let context = || format!("cannot write {}", path.display());
-    let mut layout = Layout { next: 1 };
+    let mut layout = Layout { next: 1, cluster };
+    let l2_entries = cluster as u64 / 8;
     // The VM state directly follows the header, because the place of everything else depends on its size.
-    let vm_state_at = file.seek(SeekFrom::Start(CLUSTER as u64)).with_context(context)?;
+    let vm_state_at = file.seek(SeekFrom::Start(cluster as u64)).with_context(context)?;
     file.write_all(contents.snapshot.as_ref().map_or(&[], |snapshot| snapshot.vm_state))
         .with_context(context)?;
     append(&file).with_context(context)?;
     let vm_state_bytes = file.stream_position().with_context(context)? - vm_state_at;
-    let vm_clusters = vm_state_bytes.div_ceil(CLUSTER as u64);
+    let vm_clusters = vm_state_bytes.div_ceil(cluster as u64);
     layout.take(vm_clusters);
-    let guest_tables = vm_state_table(contents.guest_bytes, CLUSTER as u64);
+    let guest_tables = vm_state_table(contents.guest_bytes, cluster as u64);
     let l1_bytes = guest_tables.max(1) * 8;
-    let l1_at = layout.take(l1_bytes.div_ceil(CLUSTER as u64));
+    let l1_at = layout.take(l1_bytes.div_ceil(cluster as u64));
     let mut tables: Vec<(u64, Vec<u8>)> = vec![];
     let mut data: Vec<&[u8]> = vec![];
     let mut snapshot_at = 0;
     if let Some(snapshot) = &contents.snapshot {
-        let first = guest_tables * L2_ENTRIES;
+        let first = guest_tables * l2_entries;
         let indexes = snapshot.clusters.iter().map(|(index, _)| *index).chain(first..first + vm_clusters);
         let last = indexes.clone().max();
-        let l1_entries = last.map_or(0, |last| last / L2_ENTRIES + 1).max(guest_tables).max(1);
-        let own_l1_at = layout.take((l1_entries * 8).div_ceil(CLUSTER as u64));
+        let l1_entries = last.map_or(0, |last| last / l2_entries + 1).max(guest_tables).max(1);
+        let own_l1_at = layout.take((l1_entries * 8).div_ceil(cluster as u64));
         snapshot_at = layout.take(1);
-        let used: std::collections::BTreeSet<u64> = indexes.map(|index| index / L2_ENTRIES).collect();
+        let used: std::collections::BTreeSet<u64> = indexes.map(|index| index / l2_entries).collect();
         let l2_at: std::collections::BTreeMap<u64, u64> =
             used.into_iter().map(|table| (table, layout.take(1))).collect();
         let mut l1 = vec![0; l1_entries as usize * 8];
         let mut l2s: std::collections::BTreeMap<u64, Vec<u8>> = std::collections::BTreeMap::new();
         for (table, at) in &l2_at {
             l1[*table as usize * 8..][..8].copy_from_slice(&(at | COPIED).to_be_bytes());
-            l2s.insert(*table, vec![0; CLUSTER]);
+            l2s.insert(*table, vec![0; cluster]);
         }
         let mut map = |index: u64, entry: u64| {
-            let l2 = l2s.get_mut(&(index / L2_ENTRIES)).expect("every cluster index has an L2 table");
-            l2[(index % L2_ENTRIES) as usize * 8..][..8].copy_from_slice(&entry.to_be_bytes());
+            let l2 = l2s.get_mut(&(index / l2_entries)).expect("every cluster index has an L2 table");
+            l2[(index % l2_entries) as usize * 8..][..8].copy_from_slice(&entry.to_be_bytes());
         };
         (0..vm_clusters)
-            .for_each(|index| map(first + index, (vm_state_at + index * CLUSTER as u64) | COPIED));
+            .for_each(|index| map(first + index, (vm_state_at + index * cluster as u64) | COPIED));
         for &(index, bytes) in &snapshot.clusters {
             let entry = match bytes {
                 Some(bytes) => {
                     ensure!(
-                        bytes.len() <= CLUSTER,
+                        bytes.len() <= cluster,
                         "a cluster of {} bytes exceeds the qcow2 cluster size",
                         bytes.len()
                     );
@@ -409,50 +418,57 @@ pub fn write_with(path: &Path, contents: &Contents, append: impl FnOnce(&File) -
         tables.extend(l2s.into_iter().map(|(table, bytes)| (l2_at[&table], bytes)));
     }
     // The refcount blocks must also cover themselves and the refcount table.
-    let per_block = CLUSTER as u64 / 2;
+    let per_block = cluster as u64 / 2;
     let mut blocks = 1;
     while (layout.next + 1 + blocks).div_ceil(per_block) > blocks {
         blocks += 1;
     }
-    ensure!(blocks <= L2_ENTRIES, "the qcow2 file would be too large");
+    ensure!(blocks <= l2_entries, "the qcow2 file would be too large");
     let data_end = layout.next;
     let refcount_table_at = layout.take(1);
     let refcount_blocks_at = layout.take(blocks);
-    let header = header(contents, l1_at, guest_tables.max(1), refcount_table_at, snapshot_at);
+    let header = header(contents, cluster, l1_at, guest_tables.max(1), refcount_table_at, snapshot_at);
     file.write_all_at(&header, 0).with_context(context)?;
     file.write_all_at(&vec![0; l1_bytes as usize], l1_at).with_context(context)?;
     for (at, bytes) in &tables {
         file.write_all_at(bytes, *at).with_context(context)?;
     }
-    write_data(&file, &data, data_end).with_context(context)?;
-    let mut table = vec![0; CLUSTER];
+    write_data(&file, &data, cluster, data_end).with_context(context)?;
+    let mut table = vec![0; cluster];
     for block in 0..blocks {
-        let at = refcount_blocks_at + block * CLUSTER as u64;
+        let at = refcount_blocks_at + block * cluster as u64;
         table[block as usize * 8..][..8].copy_from_slice(&at.to_be_bytes());
     }
     file.write_all_at(&table, refcount_table_at).with_context(context)?;
     let total = layout.next;
-    let mut counts = vec![0u8; (blocks * CLUSTER as u64) as usize];
+    let mut counts = vec![0u8; (blocks * cluster as u64) as usize];
     counts[..total as usize * 2].as_chunks_mut().0.fill(1u16.to_be_bytes());
     file.write_all_at(&counts, refcount_blocks_at).with_context(context)?;
     Ok(())
 }
 
 /// Writes the data clusters in one sequential pass. They are contiguous and end at cluster `data_end`.
-fn write_data(file: &File, data: &[&[u8]], data_end: u64) -> std::io::Result<()> {
+fn write_data(file: &File, data: &[&[u8]], cluster: usize, data_end: u64) -> std::io::Result<()> {
     let first = data_end - data.len() as u64;
     let mut out = BufWriter::with_capacity(1 << 20, file);
-    out.seek(SeekFrom::Start(first * CLUSTER as u64))?;
+    out.seek(SeekFrom::Start(first * cluster as u64))?;
     for bytes in data {
         out.write_all(bytes)?;
-        if bytes.len() < CLUSTER {
-            out.write_all(&vec![0; CLUSTER - bytes.len()])?;
+        if bytes.len() < cluster {
+            out.write_all(&vec![0; cluster - bytes.len()])?;
         }
     }
     out.flush()
 }
 
-fn header(contents: &Contents, l1_at: u64, l1_entries: u64, refcounts_at: u64, snapshot_at: u64) -> Vec<u8> {
+fn header(
+    contents: &Contents,
+    cluster: usize,
+    l1_at: u64,
+    l1_entries: u64,
+    refcounts_at: u64,
+    snapshot_at: u64,
+) -> Vec<u8> {
     let mut out = vec![];
     let mut extensions = vec![];
     if let Some((_, format)) = contents.backing {
@@ -469,7 +485,7 @@ fn header(contents: &Contents, l1_at: u64, l1_entries: u64, refcounts_at: u64, s
     out.extend_from_slice(&3u32.to_be_bytes());
     out.extend_from_slice(&name_at.to_be_bytes());
     out.extend_from_slice(&(name.len() as u32).to_be_bytes());
-    out.extend_from_slice(&CLUSTER_BITS.to_be_bytes());
+    out.extend_from_slice(&cluster.ilog2().to_be_bytes());
     out.extend_from_slice(&contents.guest_bytes.to_be_bytes());
     out.extend_from_slice(&0u32.to_be_bytes());
     out.extend_from_slice(&(l1_entries as u32).to_be_bytes());
