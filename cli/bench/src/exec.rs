@@ -2,6 +2,7 @@
 //! guest's transfers.
 
 mod devices;
+mod suite;
 
 use crate::Rows;
 use crate::boot::SHARED_FOLDER;
@@ -27,31 +28,12 @@ fn firmware() -> Vec<u8> {
     image
 }
 
-/// Returns a firmware for `mps2-an385` that sleeps through ten seconds of a 100 Hz tick, and exits through semihosting.
-fn sleeping_firmware() -> Vec<u8> {
-    let mut vectors = [0u32; 16];
-    vectors[0] = 0x2000_1000;
-    vectors[1] = 0x41;
-    vectors[15] = 0x69;
-    // ldr r0,=SYST_CSR; ldr r1,=reload; str r1,[r0,#4]; movs r1,#7; str r1,[r0]; ldr r2,=ticks
-    // 1: wfi; subs r2,#1; bne 1b; movs r0,#SYS_EXIT; ldr r1,=reason; bkpt 0xab
-    let code: [u16; 12] =
-        [0x4805, 0x4906, 0x6041, 0x2107, 0x6001, 0x4a05, 0xbf30, 0x3a01, 0xd1fc, 0x2018, 0x4903, 0xbeab];
-    // The four constants, and the tick's handler: bx lr
-    let rest: [u32; 5] = [0xe000_e010, 249_999, 1000, 0x2_0026, 0x4770];
-    [
-        vectors.map(u32::to_le_bytes).concat(),
-        code.map(u16::to_le_bytes).concat(),
-        rest.map(u32::to_le_bytes).concat(),
-    ]
-    .concat()
-}
-
 /// Runs the benchmark of the stand-ins.
 pub fn exec(command: &BenchExec, format: Format) -> Result<u8> {
     let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
     std::fs::write(dir.path().join("reset.bin"), firmware()).context("cannot write the guest")?;
-    std::fs::write(dir.path().join("sleep.bin"), sleeping_firmware()).context("cannot write the guest")?;
+    std::fs::write(dir.path().join("sleep.bin"), suite::firmware(suite::WFI, 1000))
+        .context("cannot write the guest")?;
     // The command prints the path of its stand-in, and keeps `heddle exec` running until its input is closed.
     let mut exec = Command::new(crate::heddle())
         .args(["exec", "--strict", "--keep", "fail", "--", "sh", "-c", &format!("command -v {QEMU} && cat")])
@@ -78,7 +60,7 @@ pub fn exec(command: &BenchExec, format: Format) -> Result<u8> {
         "ms",
         "for information",
     );
-    let sleeper = "-M mps2-an385 -display none -serial stdio -semihosting -icount shift=6,align=off,sleep=off -kernel sleep.bin";
+    let sleeper = &format!("-icount shift=6,align=off,sleep=off {} sleep.bin", suite::MACHINE);
     for (name, program, line, peer, peer_line, target) in [
         ("short guest", QEMU, guest, "QEMU with rr=record", recorded_by_qemu.as_str(), "at most 300 ms more"),
         ("query", QEMU, "--version", "QEMU", "--version", "at most 20 ms more"),
@@ -97,6 +79,9 @@ pub fn exec(command: &BenchExec, format: Format) -> Result<u8> {
             pairs.push((milliseconds(&stand_in, line)?, theirs));
         }
         rows.pairs(name, &pairs, peer, "ms", target);
+    }
+    if Path::new(&stand_in).with_file_name(ARM_QEMU).exists() {
+        suite::measure(&mut rows, dir.path(), command.runs)?;
     }
     match SHARED_FOLDER.check(&command.guests) {
         Ok(()) => devices::measure(&mut rows, &stand_in, dir.path(), &command.guests, command.runs)?,

@@ -286,13 +286,17 @@ async fn unrecorded(bench: &mut Bench<'_>) -> Result<()> {
 async fn boot(bench: &mut Bench<'_>) -> Result<()> {
     let pairs = bench.recordings("boot", Workload::BOOT).await?;
     let all = select(&pairs, |ours, plain| (ours.all.cpu, plain.cpu));
-    bench.rows.pairs("Linux boot, recorded, all CPU", &all, PLAIN_RECORD, "CPU s", "for information");
+    bench.rows.pairs("Linux boot, recorded, all CPU", &all, PLAIN_RECORD, "CPU s", "<= 1.1");
     bench.record("boot", Workload::BOOT, &[])?;
     let pairs = bench.replays("boot", 1, Workload::BOOT).await?;
     let wall = select(&pairs, |ours, plain| (ours.wall, plain.wall));
     let cpu = select(&pairs, |ours, plain| (ours.cpu, plain.cpu));
     bench.rows.pairs("Linux boot, whole replay", &wall, PLAIN_REPLAY, "s", "<= 0.60");
     bench.rows.pairs("Linux boot, whole replay's CPU", &cpu, PLAIN_REPLAY, "CPU s", "for information");
+    bench.index("boot", 7)?;
+    let pairs = bench.alternate(|_| bench.replay("boot", 8), || bench.replay("boot", 1)).await?;
+    let cpu = select(&pairs, |spans, whole| (spans.cpu, whole.cpu));
+    bench.rows.pairs("Linux boot, CPU of eight spans", &cpu, "one span", "CPU s", "<= 1.3");
     Ok(())
 }
 

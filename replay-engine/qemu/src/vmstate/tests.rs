@@ -381,3 +381,44 @@ fn compensates_for_changes_made_by_loading() {
         assert_eq!(same.clone().for_loading(Capabilities::new(version, "ppc64")), Ok(same));
     }
 }
+
+/// Collects the pages that [`extract_pages`] finds.
+#[derive(Default)]
+struct Collected(BTreeMap<(String, u32), [u8; PAGE]>);
+
+impl PageSink for Collected {
+    fn buffer(&mut self, block: &(String, u64), page: u32) -> &mut [u8; PAGE] {
+        self.0.entry((block.0.clone(), page)).or_insert([0; PAGE])
+    }
+}
+
+/// Returns whether the pages of `bytes` can be extracted, after checking the result against the parser.
+fn extracts_as_parsed(bytes: &[u8]) -> bool {
+    let mut pages = Collected::default();
+    let Some(rest) = extract_pages(bytes, &mut pages) else { return false };
+    let Ok(stripped) = VmState::parse(&rest) else { return false };
+    let whole = VmState::parse(bytes).unwrap();
+    assert_eq!(stripped.without_ram(), whole.without_ram());
+    for (index, block) in whole.ram.iter().enumerate() {
+        for page in 0..block.pages.len() {
+            let extracted = pages.0.remove(&(block.name.clone(), page as u32));
+            assert_eq!(extracted.as_ref().map(|page| &page[..]), whole.page(index, page));
+        }
+    }
+    assert!(pages.0.is_empty());
+    true
+}
+
+#[test]
+fn extracted_pages_are_those_of_the_parser_after_any_damage() {
+    let bytes = state(5, 77);
+    assert!(extracts_as_parsed(&bytes));
+    for at in (0..bytes.len()).filter(|at| bytes[*at] != 9) {
+        assert!(!extracts_as_parsed(&bytes[..at]));
+        for bit in 0..8 {
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 1 << bit;
+            extracts_as_parsed(&damaged);
+        }
+    }
+}
