@@ -12,7 +12,6 @@
 //! virtio port is named `virtio-ID.in`. The tap always hides that input, and `virtio_input.rs` reads it instead.
 
 use super::disks::inode;
-use super::idle::skips;
 use super::layout::{MONITOR_STDIN, VIRTIO_STDIN, port_bit};
 use super::runtime::unread;
 use super::{budget, chardev, deadlock, has_device, header, readlink, usleep, virtio_input};
@@ -68,6 +67,7 @@ pub fn take_is_reading() -> bool {
 
 /// Adjusts the result of one of the main loop's polls.
 pub fn polled(fds: &mut [PollFd]) {
+    let is_watched = header().is_some_and(|header| header.skips_idle_time.load(Ordering::Relaxed) != 0);
     for polled in fds {
         let Some(state) = STATES.get(polled.fd as usize) else { continue };
         if state.load(Ordering::Relaxed) == UNKNOWN {
@@ -78,7 +78,7 @@ pub fn polled(fds: &mut [PollFd]) {
                 chardev::register();
             }
         }
-        if skips::is_enabled() && matches!(state.load(Ordering::Relaxed), INPUT | HIDDEN | VIRTIO) {
+        if is_watched && matches!(state.load(Ordering::Relaxed), INPUT | HIDDEN | VIRTIO) {
             note_room(polled);
         }
         if polled.revents == 0 {
@@ -116,7 +116,6 @@ pub fn polled(fds: &mut [PollFd]) {
 fn note_room(port: &PollFd) {
     let is_on_its_way = || inode(port.fd).is_some_and(|pipe| ports_with_input() & port_bit(pipe.number) != 0);
     if (port.revents != 0 && has_unread(port.fd)) || (is_queued() && is_on_its_way()) {
-        skips::note_activity();
         IS_READING.store(true, Ordering::Relaxed);
     }
 }

@@ -149,7 +149,7 @@ functions! {
     ExitRequests {
         qemu_process_cpu_events(Opaque);
     }
-    /// What `riscv.rs` needs. Before QEMU 11.1, the floating-point flags are as wide as a register.
+    /// The functions for the omitted parts of a RISC-V snapshot. Before QEMU 11.1, the floating-point flags are as wide as a register.
     RiscV {
         riscv_cpu_get_fflags(Opaque) -> u8;
         riscv_cpu_set_fflags(Opaque, u64);

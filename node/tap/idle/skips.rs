@@ -104,6 +104,9 @@ extern "C" fn stop_clock(_: Opaque, is_running: bool, _state: c_int) {
 pub(super) unsafe fn polled(poll: &mut MainLoopPoll) {
     let Some(qemu) = QEMU.get() else { return };
     let is_reading = input::take_is_reading();
+    if is_reading {
+        note_activity();
+    }
     // SAFETY: the caller holds both locks.
     unsafe {
         let Some(left_ns) = qemu.idle_time_left() else {
