@@ -42,7 +42,7 @@ const VM_STATE_CLUSTER: usize = 16 << 10;
 /// The amount of a VM state that is written at a time.
 const WRITE_BYTES: usize = 256 << 10;
 /// Limits that keep a corrupt root block from causing huge allocations.
-const RAM_BYTES_MAX: u64 = 64 << 30;
+const RAM_BYTES_MAX: u64 = 80 << 30;
 const BLOB_BYTES_MAX: u64 = 256 << 20;
 /// The size of an entry in a disk's cluster list: an index and a hash.
 const CLUSTER_ENTRY_BYTES: usize = 40;

@@ -487,7 +487,8 @@ async fn read_events(blocks: &BlockCache, id: RecordingId, from: u64, to: u64) -
     }
     let chunks = blocks.log(id, from, to).await?;
     let stored: u64 = chunks.iter().map(|chunk| u64::from(chunk.header.events)).sum();
-    let mut events = Vec::with_capacity(stored.min(to - from) as usize);
+    let mut events = vec![];
+    events.try_reserve(stored.min(to - from) as usize).context("the span has too many events")?;
     for chunk in &chunks {
         let first = chunk.header.first_event;
         chunk

@@ -16,6 +16,9 @@ const VLAN_FILTER_BYTES: usize = 512;
 /// has copied them.
 pub(crate) const FIRMWARE_TABLES: &str = "/rom@";
 
+/// The start of the path of a RISC-V timer's deadline.
+const DEADLINE: &str = "timer.0#deadline";
+
 /// The value of a field that a snapshot lacks.
 pub(crate) const ABSENT: &str = "none";
 
@@ -148,13 +151,18 @@ pub(crate) fn omitted_differences(a: &Root, b: &Root) -> Vec<(String, String, St
         0 => "aclint.0#harts".into(),
         1 => "aclint.0#time_delta".into(),
         _ if index - 2 < harts => format!("cpu.{}#fflags", index - 2),
-        _ => format!("timer.0#deadline[{}]", index - 2 - harts),
+        _ => format!("{DEADLINE}[{}]", index - 2 - harts),
     };
-    let pairs = a.omitted.iter().zip(&b.omitted).enumerate();
-    pairs
-        .filter(|(_, (a, b))| a != b)
-        .map(|(index, (a, b))| (path(index), format!("{a:#x}"), format!("{b:#x}")))
-        .collect()
+    // Builds differ in whether they delete a timer that never expires.
+    let value = |root: &Root, index: usize| {
+        let value = *root.omitted.get(index)?;
+        Some(if index > harts.saturating_add(1) && value == i64::MAX { -1 } else { value })
+    };
+    let text = |value: Option<i64>| value.map_or_else(|| "no timer".into(), |value| format!("{value:#x}"));
+    let lengths = [a.omitted.len(), b.omitted.len()];
+    let count = if lengths.contains(&0) { 0 } else { lengths[0].max(lengths[1]) };
+    let differing = (0..count).filter(|index| value(a, *index) != value(b, *index));
+    differing.map(|index| (path(index), text(value(a, index)), text(value(b, index)))).collect()
 }
 
 /// Like [`difference`], for snapshots of two releases of QEMU. Omits the differences that the machines had at
@@ -171,7 +179,9 @@ pub(crate) fn shared_difference(
     let line = |DifferingField { path, values: [x, y] }| {
         (path, format_value(x.as_ref(), y.as_ref()), format_value(y.as_ref(), x.as_ref()))
     };
-    found.fields = differing.into_iter().map(line).chain(omitted_differences(a, b)).collect();
+    // Releases differ in when they arm a timer that cannot interrupt. The timers' registers are among the fields.
+    let omitted = omitted_differences(a, b).into_iter().filter(|(path, ..)| !path.starts_with(DEADLINE));
+    found.fields = differing.into_iter().map(line).chain(omitted).collect();
     Ok(found)
 }
 

@@ -33,7 +33,7 @@ const FEATURE_NAMES_END: u32 = 0;
 /// Limits that keep a corrupt header from causing huge allocations.
 const L1_BYTES_MAX: u64 = 32 << 20;
 const SNAPSHOTS_MAX: u32 = 65536;
-const VM_STATE_BYTES_MAX: u64 = 64 << 30;
+const VM_STATE_BYTES_MAX: u64 = 80 << 30;
 
 /// A reader for a qcow2 image. It is safe to use while QEMU writes to the image, because a snapshot's
 /// clusters never change.

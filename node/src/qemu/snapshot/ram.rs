@@ -42,7 +42,7 @@ impl Tracker {
         let mut hasher = Hasher::new(self, keeps_contents);
         let input = BufReader::with_capacity(CLUSTER, file.read_vm_state(snapshot)?);
         if let Some(rest) = extract_pages(input, &mut hasher)
-            && VmState::parse(&rest).is_ok_and(|state| state.page_size() == PAGE)
+            && VmState::parse(&rest).is_ok_and(|state| state.page_size() == PAGE && !has_pages(&state))
         {
             return Ok((hasher.finish(), rest));
         }
@@ -82,6 +82,10 @@ impl Tracker {
         }
         roots
     }
+}
+
+fn has_pages(state: &VmState) -> bool {
+    state.ram.iter().flat_map(|block| &block.pages).any(Option::is_some)
 }
 
 /// Collects the pages of one RAM block at a time, and hashes them in batches.

@@ -29,7 +29,7 @@ pub fn assemble<'p>(
     assemble_with(out, parts, ram, page, |_| {})
 }
 
-/// Like [`assemble`], but passes `out` to `drain` after each page, which may then empty it.
+/// Like [`assemble`], but passes `out` to `drain` before each page, which may then empty it.
 pub fn assemble_with<'p>(
     out: &mut Vec<u8>,
     parts: &WithoutRam,
@@ -61,6 +61,7 @@ pub fn assemble_with<'p>(
     let size = page_size_of(&parts.description)?;
     for (block, (name, bytes)) in ram.iter().enumerate() {
         for address in (0..*bytes).step_by(size) {
+            drain(out);
             // The guest architecture's page may be smaller or larger than Heddle's 4 KiB stored page.
             let first = address as usize / PAGE;
             let stored = (first..first + size.div_ceil(PAGE)).map(|at| page(block, at));
@@ -80,7 +81,6 @@ pub fn assemble_with<'p>(
                 let part = within..(within + size).min(PAGE);
                 out.extend_from_slice(&bytes.unwrap_or(&[0; PAGE])[part]);
             }
-            drain(out);
         }
     }
     out.extend_from_slice(&0x10u64.to_be_bytes());
