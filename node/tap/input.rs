@@ -12,7 +12,7 @@
 //! virtio port is named `virtio-ID.in`. The tap always hides that input, and `virtio_input.rs` reads it instead.
 
 use super::disks::inode;
-use super::layout::{MONITOR_STDIN, VIRTIO_STDIN, port_bit};
+use super::layout::{MONITOR_STDIN, VIRTIO_STDIN};
 use super::runtime::unread;
 use super::{budget, chardev, deadlock, has_device, header, readlink, usleep, virtio_input};
 use core::ffi::{CStr, c_int, c_short};
@@ -56,7 +56,7 @@ static IS_READING: AtomicBool = AtomicBool::new(false);
 
 /// Returns whether the node has input for the guest that QEMU has not read yet.
 pub fn is_queued() -> bool {
-    ports_with_input() != 0
+    ports_with_input().next().is_some()
 }
 
 /// Returns whether a poll since the previous call has found a port that has both input and room for it. That input may still be
@@ -114,14 +114,17 @@ pub fn polled(fds: &mut [PollFd]) {
 
 /// Notes that a guest's port has room for input. QEMU polls no other port.
 fn note_room(port: &PollFd) {
-    let is_on_its_way = || inode(port.fd).is_some_and(|pipe| ports_with_input() & port_bit(pipe.number) != 0);
+    let is_on_its_way =
+        || inode(port.fd).is_some_and(|pipe| ports_with_input().any(|number| number == pipe.number));
     if (port.revents != 0 && has_unread(port.fd)) || (is_queued() && is_on_its_way()) {
         IS_READING.store(true, Ordering::Relaxed);
     }
 }
 
-fn ports_with_input() -> u64 {
-    header().map_or(0, |header| header.ports_with_input.load(Ordering::Acquire))
+/// Returns the inode numbers of the pipes for which the node has input.
+fn ports_with_input() -> impl Iterator<Item = u64> {
+    let slots = header().into_iter().flat_map(|header| &header.ports_with_input);
+    slots.map(|slot| slot.load(Ordering::Acquire)).filter(|inode| *inode != 0)
 }
 
 /// Pauses briefly if QEMU has queued events, so that the main loop does not spin while the vCPU thread delivers them.

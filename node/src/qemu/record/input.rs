@@ -13,7 +13,6 @@ use crate::qemu::process::ring::Ring;
 use heddle_qemu::command::{Port, PortKind};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
@@ -44,8 +43,8 @@ pub(crate) struct InputProgress {
     /// Set when QEMU has stopped logging input, and delivers it at once.
     pub(super) is_unlogged: Arc<AtomicBool>,
     is_typing: Arc<AtomicBool>,
-    /// The inode numbers of the pipes for which there is input that QEMU has not read.
-    ports_with_input: Arc<Mutex<BTreeSet<u64>>>,
+    /// For each port, the inode number of its pipe while there is input that QEMU has not read, or else 0.
+    ports_with_input: Arc<Mutex<Vec<u64>>>,
     /// Set when a device with `chardev=` has got input that QEMU does not log.
     pub(super) has_bypassed_log: Arc<AtomicBool>,
     ring_path: PathBuf,
@@ -60,15 +59,11 @@ impl InputProgress {
 
     /// Notes that QEMU has started with this ring.
     pub(super) fn attach(&self, ring: Ring) {
+        let ports = self.ports_with_input.lock();
+        for (port, inode) in ports.iter().enumerate() {
+            let _ = ring.set_port_with_input(port, *inode);
+        }
         let _ = self.ring.set(ring);
-        self.change_ports_with_input(|_| {});
-    }
-
-    /// Changes the set of ports with input, and tells the tap, which must not skip idle time between two bytes.
-    fn change_ports_with_input(&self, change: impl FnOnce(&mut BTreeSet<u64>)) {
-        let mut inodes = self.ports_with_input.lock();
-        change(&mut inodes);
-        let _ = self.ring.get().map(|ring| ring.set_ports_with_input(&inodes));
     }
 
     /// Notes that input is about to bypass the log. Unlinks the ring, so that crash recovery cannot add the later events.
@@ -119,7 +114,10 @@ impl Pacer {
     /// Adds the pipe from which QEMU reads a port's input.
     pub(super) fn add(&self, pipe: Arc<File>, port: &Port) -> PacedPipe<'_> {
         self.pipes.lock().all.push(pipe.clone());
+        let mut ports = self.progress.ports_with_input.lock();
+        ports.push(0);
         PacedPipe {
+            number: ports.len() - 1,
             pacer: self,
             inode: pipe.metadata().map_or(0, |pipe| pipe.ino()),
             pipe,
@@ -159,15 +157,18 @@ pub(super) struct PacedPipe<'a> {
     is_virtio: bool,
     /// The number of logged bytes when a byte last bypassed the log. Waiting is useless while that number stays.
     bypassed_at: Option<u64>,
+    /// The port's index in `ports_with_input`.
+    number: usize,
     inode: u64,
 }
 
 impl PacedPipe<'_> {
-    /// Notes whether the port has input that QEMU has not read.
+    /// Notes whether the port has input that QEMU has not read. The tap must not skip idle time between two bytes.
     pub(super) fn set_has_input(&self, has_input: bool) {
-        self.pacer.progress.change_ports_with_input(|inodes| {
-            _ = if has_input { inodes.insert(self.inode) } else { inodes.remove(&self.inode) };
-        });
+        let progress = &self.pacer.progress;
+        let mut ports = progress.ports_with_input.lock();
+        ports[self.number] = if has_input { self.inode } else { 0 };
+        let _ = progress.ring.get().map(|ring| ring.set_port_with_input(self.number, ports[self.number]));
     }
 
     /// Sends `bytes`, and returns when they are in the log, or in a pipe that the tap paces, or when QEMU has exited.

@@ -1,9 +1,8 @@
 //! The fields of the ring file that say how the tap treats the guest's CPUs, devices and input.
 
-use super::layout::port_bit;
+use super::layout::PORTS_MAX;
 use super::{Header, Ring};
 use anyhow::Result;
-use std::collections::BTreeSet;
 use std::mem::offset_of;
 
 impl Ring {
@@ -22,9 +21,9 @@ impl Ring {
         Ok(self.read_u64(at!(skips_idle_time))? != 0)
     }
 
-    /// Tells the tap which of the guest's ports have input that QEMU has not read, by the inode numbers of their pipes.
-    pub(crate) fn set_ports_with_input(&self, inodes: &BTreeSet<u64>) -> Result<()> {
-        self.set(at!(ports_with_input), inodes.iter().fold(0, |bits, inode| bits | port_bit(*inode)))
+    /// Tells the tap that port number `port` has input which QEMU has not read, by the inode number of its pipe. 0 means none.
+    pub(crate) fn set_port_with_input(&self, port: usize, inode: u64) -> Result<()> {
+        if port < PORTS_MAX { self.set(at!(ports_with_input) + 8 * port as u64, inode) } else { Ok(()) }
     }
 
     /// Returns whether the tap registers the guest's devices with `chardev=` for record/replay.

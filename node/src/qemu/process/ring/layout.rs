@@ -137,16 +137,14 @@ pub struct Header {
     pub disk_reads_ended: AtomicU64,
     /// Node: whether the tap must skip the guest's idle time. The tap clears this if it cannot.
     pub skips_idle_time: AtomicU64,
-    /// Node: the [`port_bit`] of each port for which it has input that QEMU has not read.
-    pub ports_with_input: AtomicU64,
+    /// Node: for each of the guest's ports, the inode number of its pipe while there is input that QEMU has not read, or else 0.
+    pub ports_with_input: [AtomicU64; PORTS_MAX],
     /// Tap: whether it restores the parts that a RISC-V snapshot omits.
     pub restores_omitted_parts: AtomicU64,
 }
 
-/// Returns the bit for the port whose input pipe has this inode number. Two ports may share a bit.
-pub const fn port_bit(inode: u64) -> u64 {
-    1 << (inode % 64)
-}
+/// The number of the guest's ports whose queued input the tap knows about.
+pub const PORTS_MAX: usize = 64;
 
 /// The named pipes in QEMU's working directory that carry each [`DiskRequest`], and its reply.
 pub const DISK_REQUESTS: &core::ffi::CStr = c"disk-requests";
