@@ -17,11 +17,12 @@ pub fn skips_idle_time(icount: &str) -> bool {
 
 /// Returns whether the user wants the idle time of this command line skipped.
 pub(super) fn wants_skips(arguments: &[String], target: Target) -> bool {
-    let option = arguments.windows(2).rfind(|pair| ["-icount", "--icount"].contains(&pair[0].as_str()));
-    let mut properties = option.map(|pair| pairs(&pair[1])).unwrap_or_default();
-    let is_off = take(&mut properties, "sleep").is_some_and(|sleep| boolean(&sleep) == Some(false));
+    let options = arguments.windows(2).filter(|pair| ["-icount", "--icount"].contains(&pair[0].as_str()));
+    let (sleeps, others): (Vec<_>, Vec<_>) =
+        options.flat_map(|pair| pairs(&pair[1])).partition(|(key, _)| key == "sleep");
+    let is_off = sleeps.last().is_some_and(|(_, sleep)| boolean(sleep) == Some(false));
     // Without a shift, plain QEMU ignores the whole option.
-    let is_ignored = target.mode == PlanMode::StandIn && properties.is_empty();
+    let is_ignored = target.mode == PlanMode::StandIn && others.is_empty();
     target.sleep.map_or(is_off && !is_ignored, |sleep| sleep == Sleep::Off)
 }
 
@@ -64,12 +65,14 @@ impl Planner<'_> {
                 _ => {
                     return refuse(
                         format!("-icount {key}={value}"),
-                        "shift must be auto or 0 to 10, and the only other supported properties are sleep and align",
+                        "expected shift=auto, shift=N with N from 0 to 10, or sleep or align with on or off",
                     );
                 }
             }
         }
-        self.icount = properties;
+        // QEMU merges several of these options.
+        self.icount.retain(|(key, _)| properties.iter().all(|(later, _)| later != key));
+        self.icount.extend(properties);
         Ok(())
     }
 
@@ -135,6 +138,7 @@ fn rtc_date(unix_seconds: i64) -> String {
 mod tests {
     use super::super::{allowlist, plan};
     use super::*;
+    use heddle_proto::clock::fixed_shift;
 
     #[test]
     fn heddles_option_overrides_that_of_qemu() {
@@ -152,6 +156,15 @@ mod tests {
             let plan = plan(&["-M", "mps2-an385", "-icount", icount].map(String::from), target).unwrap();
             assert_eq!(skips_idle_time(&plan.icount), skips, "{icount}");
             allowlist::check_icount(&plan.icount).unwrap();
+        }
+    }
+
+    #[test]
+    fn merges_several_icount_options() {
+        for line in ["-icount 4 -icount sleep=off", "-icount shift=7,sleep=off -icount shift=4"] {
+            let target = Target { mode: PlanMode::StandIn, ..Target::new("10.0.2", "x86_64") };
+            let icount = plan(&Vec::from_iter(line.split(' ').map(String::from)), target).unwrap().icount;
+            assert_eq!((fixed_shift(&icount), skips_idle_time(&icount)), (Some(4), true), "{line}");
         }
     }
 
