@@ -271,6 +271,8 @@ pub struct Timer {
 
 /// `QEMU_CLOCK_VIRTUAL`.
 pub const GUEST_CLOCK: c_int = 1;
+/// `QEMU_CLOCK_MAX`.
+pub const CLOCKS: c_int = 4;
 /// `QEMU_TIMER_ATTR_EXTERNAL`. QEMU 11.1 keeps an overdue timer in its list only if it has this attribute.
 pub const EXTERNAL: c_int = 1;
 /// The time for which virtio-serial sets its timer after loading a snapshot.
@@ -406,10 +408,7 @@ pub const HART_WORDS: usize = 8192;
 /// The type of RISC-V's timer device, and the name of its memory region.
 pub const ACLINT_TYPE: &CStr = c"riscv.aclint.mtimer";
 pub const ACLINT_REGION: &CStr = c"riscv.aclint.mtimer[0]";
-/// The same for the RTC.
 pub const RTC_TYPE: &CStr = c"goldfish_rtc";
-pub const RTC_REGION: &CStr = c"goldfish_rtc[0]";
-pub const RTC_ALARM_STATUS: u64 = 0x18;
 /// The version of the RTC's state whose `post_load` only sets the alarm. QEMU has it since 7.2.17, 8.2.10, 9.2.3 and 10.0.
 pub const RTC_VERSION: c_int = 3;
 /// The number of words of a `DeviceClass` among which `vmsd` lies.

@@ -8,7 +8,7 @@
 //! i64 harts | i64 offset of mtime | i64 flags of each hart | i64 deadline of each timer, or -1          all big-endian
 //! ```
 //!
-//! The timers are those of the ACLINT, and then those of each hart. QEMU's main thread makes all calls, while the vCPU is paused.
+//! The timers are those of the ACLINT, then those of each hart, and last that of the RTC. QEMU's main thread makes all calls, while the vCPU is paused.
 
 mod parts;
 mod rtc;
@@ -56,7 +56,7 @@ pub fn keep_omitted_parts() -> Option<()> {
 
 unsafe extern "C" fn machine_done(_: *mut Notifier, _: Opaque) {
     // SAFETY: the guest has not started.
-    unsafe { *PARTS.get() = rtc::loads_exactly().then(|| Parts::find()).flatten() };
+    unsafe { *PARTS.get() = Parts::find(rtc::is_intercepted()) };
     IS_READY.store(true, Ordering::Relaxed);
 }
 

@@ -14,6 +14,10 @@ use heddle_store::StoreClient;
 use std::sync::atomic::Ordering;
 use tokio::runtime::Handle;
 
+/// The size of QEMU's largest translation block.
+const BLOCK_INSTRUCTIONS_MAX: u64 = 512;
+/// A smaller gap between two events may consist only of the block with a `wfi`.
+const WFI_GAP_MIN: u64 = 32;
 /// The number of candidate icounts to try for each snapshot. Several are needed because QEMU refuses to save
 /// at an icount where async events are queued.
 const ALTERNATIVES: usize = 6;
@@ -29,7 +33,13 @@ pub async fn index(
 ) -> Result<Vec<u64>> {
     let row = store.get(span.manifest.id).await?;
     let existing: Vec<u64> = row.snapshots.iter().map(|snapshot| snapshot.icount).collect();
-    let wanted = choose_icounts(&span.events, span.from.icount, count as usize, &existing);
+    let wanted = choose_icounts(
+        &span.events,
+        span.from.icount,
+        count as usize,
+        &existing,
+        build.capabilities().has(Quirk::CountsPastWfi),
+    );
     let store = store.clone();
     let runtime = Handle::current();
     let id = span.manifest.id;
@@ -62,7 +72,16 @@ pub async fn index(
 /// Each candidate lies strictly between two consecutive events, because there the log alone determines how a
 /// replay continues. At most one snapshot is taken between the same two events, because QEMU's saved state
 /// already accounts for all of the instructions between them.
-fn choose_icounts(events: &[Event], begin: u64, count: usize, existing: &[u64]) -> Vec<Vec<u64>> {
+///
+/// With `avoids_wfi`, the candidates stay away from the block before each event, which may have a `wfi`.
+fn choose_icounts(
+    events: &[Event],
+    begin: u64,
+    count: usize,
+    existing: &[u64],
+    avoids_wfi: bool,
+) -> Vec<Vec<u64>> {
+    let (gap_min, margin) = if avoids_wfi { (WFI_GAP_MIN, BLOCK_INSTRUCTIONS_MAX) } else { (2, 1) };
     // Depending on the host's load, QEMU can log thousands of clock reads before the first instruction and after the
     // last one. No snapshot can divide those, so they add nothing to the cost.
     let events = &events[events.partition_point(|event| event.icount <= begin).saturating_sub(1)..];
@@ -73,7 +92,7 @@ fn choose_icounts(events: &[Event], begin: u64, count: usize, existing: &[u64]) 
         // Take no snapshot between a shutdown event and the next event. QEMU logs a shutdown before it logs
         // the instructions that led up to the shutdown.
         let is_shutdown = matches!(events[*at].body, Body::Qemu(QemuEvent::Shutdown { .. }));
-        to > from + 1 && !is_shutdown && !existing.iter().any(|icount| (from..=to).contains(icount))
+        to >= from + gap_min && !is_shutdown && !existing.iter().any(|icount| (from..=to).contains(icount))
     };
     let gaps: Vec<usize> = (0..events.len().saturating_sub(1)).filter(is_free).collect();
     let Some(last) = events.last() else { return vec![] };
@@ -95,7 +114,7 @@ fn choose_icounts(events: &[Event], begin: u64, count: usize, existing: &[u64]) 
             let from = events[*at].icount;
             let to = events[at + 1].icount;
             let inside = ideal.saturating_sub(*at as u128 * u128::from(EVENT_COST)) as u64;
-            (begin + inside).clamp(from + 1, to - 1)
+            (begin + inside).min(to.saturating_sub(margin)).max(from + 1)
         };
         // Leave the later snapshots their gaps, because a short recording has few.
         let spare = gaps.len().saturating_sub(first + count - part as usize).clamp(1, ALTERNATIVES);
@@ -117,7 +136,7 @@ mod tests {
     #[test]
     fn uses_every_gap_of_a_recording_with_few_events() {
         let event = |icount| Event { icount, role: Role::Vcpu, body: Body::Qemu(QemuEvent::Interrupt) };
-        let candidates = choose_icounts(&[0, 100, 200, 300].map(event), 0, 15, &[]);
+        let candidates = choose_icounts(&[0, 100, 200, 300].map(event), 0, 15, &[], false);
         let gaps = Vec::from_iter(candidates.iter().filter_map(|icounts| Some(icounts.first()? / 100)));
         assert_eq!(gaps, [0, 1, 2]);
     }
@@ -130,9 +149,20 @@ mod tests {
                 let events = [vec![event(begin); count], vec![event(begin + 50_000); count]].concat();
                 // The work is 50,000 instructions and the one event that ends them.
                 let middle = begin + (50_000 + EVENT_COST) / 2;
-                assert_eq!(choose_icounts(&events, begin, 1, &[]), [[middle]], "{count} events at {begin}");
+                assert_eq!(
+                    choose_icounts(&events, begin, 1, &[], false),
+                    [[middle]],
+                    "{count} events at {begin}"
+                );
             }
         }
+    }
+
+    #[test]
+    fn stays_away_from_a_block_that_may_have_a_wfi() {
+        let event = |icount| Event { icount, role: Role::Vcpu, body: Body::Qemu(QemuEvent::Interrupt) };
+        let events = [0, 1_000, 1_010, 1_200].map(event);
+        assert_eq!(choose_icounts(&events, 0, 1, &[], true), [[488, 1_011]]);
     }
 
     #[test]
@@ -145,7 +175,7 @@ mod tests {
         let mut events = Vec::from_iter((0..=100).map(event));
         events[60].body = Body::Async(AsyncEvent::Block { id: 0 });
         // The completion lies between the second and the third of three snapshots.
-        let candidates = choose_icounts(&events, 0, 3, &[]);
+        let candidates = choose_icounts(&events, 0, 3, &[], false);
         assert_eq!(candidates[1][ALTERNATIVES..], [60_000_001]);
         assert!(candidates.concat().is_sorted());
     }

@@ -4,8 +4,8 @@
 
 use crate::exported::symbol;
 use crate::internals::{
-    ACLINT_REGION, ACLINT_TYPE, GUEST_CLOCK, HART_WORDS, Machine, Opaque, Registers, RiscV, Timer, Timers,
-    USE_ICOUNT,
+    ACLINT_REGION, ACLINT_TYPE, CLOCKS, HART_WORDS, Machine, Opaque, RTC_TYPE, Registers, RiscV, Timer,
+    Timers, USE_ICOUNT,
 };
 use crate::runtime::is_readable;
 use core::ffi::c_int;
@@ -13,8 +13,8 @@ use core::ptr::null_mut;
 use core::sync::atomic::{AtomicI32, Ordering};
 
 const HARTS_MAX: usize = 8;
-/// A hart has a timer in the ACLINT, two for Sstc, and one for its performance counters.
-const TIMERS_MAX: usize = 4 * HARTS_MAX;
+/// A hart has a timer in the ACLINT, two for Sstc, and one for its performance counters. The RTC has another.
+const TIMERS_MAX: usize = 4 * HARTS_MAX + 1;
 /// The most values that [`Parts::read`] returns.
 pub const VALUES_MAX: usize = 2 + HARTS_MAX + TIMERS_MAX;
 
@@ -32,8 +32,9 @@ pub struct Parts {
 }
 
 impl Parts {
-    /// Returns `None` unless the machine has exactly one ACLINT timer device. The guest must not have started.
-    pub unsafe fn find() -> Option<Parts> {
+    /// Returns `None` unless the machine has exactly one ACLINT timer device, and either no RTC or one that loading does not change.
+    /// The guest must not have started.
+    pub unsafe fn find(keeps_rtc: bool) -> Option<Parts> {
         // SAFETY: `is_readable` precedes each access that QEMU's types do not guarantee.
         unsafe {
             let machine = Machine::get()?;
@@ -52,9 +53,20 @@ impl Parts {
                 harts: [null_mut(); _],
                 timers: [null_mut(); _],
             };
-            let mut probe: Timer = core::mem::zeroed();
-            (parts.clock.timer_init_full)(&raw mut probe, null_mut(), GUEST_CLOCK, 1, 0, None, null_mut());
-            let is_timer = |timer: *mut Timer| is_readable(timer) && (*timer).list == probe.list;
+            let lists: [Opaque; CLOCKS as usize] = core::array::from_fn(|clock| {
+                let mut probe: Timer = core::mem::zeroed();
+                (parts.clock.timer_init_full)(
+                    &raw mut probe,
+                    null_mut(),
+                    clock as c_int,
+                    1,
+                    0,
+                    None,
+                    null_mut(),
+                );
+                probe.list
+            });
+            let is_timer = |timer: *mut Timer| is_readable(timer) && lists.contains(&(*timer).list);
             // The device has `time_delta`, `timecmp` and `timers`, and then its region, possibly after padding.
             let array =
                 [region.sub(1), region.sub(2)].into_iter().find(|at| is_readable(**at) && is_timer(***at))?;
@@ -63,9 +75,11 @@ impl Parts {
                 parts.harts[number] = find_registers(qemu, cpu)?;
                 parts.add_timer(Some(*(*array).add(number)).filter(|timer| is_timer(*timer))?)?;
             }
-            for cpu in cpus() {
-                for timer in words(cpu.cast::<*mut Timer>()).map(|word| *word) {
-                    if is_timer(timer) && (*timer).opaque == cpu && !parts.timers.contains(&timer) {
+            let rtc = (qemu.object_resolve_path_type)(c"".as_ptr(), RTC_TYPE.as_ptr(), null_mut());
+            (keeps_rtc || rtc.is_null()).then_some(())?;
+            for owner in cpus().chain([rtc]).filter(|owner| !owner.is_null()) {
+                for timer in words(owner.cast::<*mut Timer>()).map(|word| *word) {
+                    if is_timer(timer) && (*timer).opaque == owner && !parts.timers.contains(&timer) {
                         parts.add_timer(timer)?;
                     }
                 }
@@ -120,7 +134,7 @@ impl Parts {
     }
 }
 
-/// Returns the addresses of the readable values at the start of a hart's object. They may extend past its end.
+/// Returns the addresses of the readable values at the start of an object. They may extend past its end.
 fn words<T>(start: *mut T) -> impl Iterator<Item = *mut T> {
     let all = (0..8 * HART_WORDS / size_of::<T>()).map(move |index| start.wrapping_add(index));
     all.take_while(|at| !at.addr().is_multiple_of(4096) || is_readable(*at))

@@ -5,7 +5,7 @@ use heddle_tests::qemu_copy::{self, Bug};
 use heddle_tests::{CommandOutput, Embedded, qemu_path, root, run};
 use std::path::{Path, PathBuf};
 
-/// Moves `mtime`, sets a floating-point flag, and enables the RTC's interrupt. It then takes 600 interrupts from the ACLINT and from
+/// Moves `mtime`, sets a floating-point flag, and enables the RTC's interrupt and, half-way, its alarm. It then takes 600 interrupts from the ACLINT and from
 /// Sstc, and adds up the time, the flags and the pending interrupts in each.
 const GUEST: &str = "
     li s1, 0x200bff8; li s2, 0x2004000; li s3, 600
@@ -14,6 +14,8 @@ const GUEST: &str = "
     li t0, 0x101000; li t1, 1; sw t1, 0x10(t0)
     li t0, 1 << 63; csrs 0x30a, t0
     la t0, tick; csrw mtvec, t0; li t0, 0xa0; csrw mie, t0; csrsi mstatus, 8
+1:  addi s4, s4, 1; li t1, 300; bgt s3, t1, 1b
+    li t0, 0x101000; li t1, 0x7fffffff; sw t1, 12(t0); sw zero, 8(t0)
 1:  addi s4, s4, 1; bgtz s3, 1b
     li t0, 0x100000; li t1, 0x5555; sw t1, (t0)
 1:  j 1b

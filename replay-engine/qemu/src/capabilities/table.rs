@@ -74,6 +74,8 @@ pub enum Quirk {
     OmitsTimer,
     /// Snapshots are complete once the tap has added the timers. Other boards also have devices that QEMU does not save.
     CompletedByTap,
+    /// A `wfi` counts the rest of its translation block as executed, so a replay stalls if it pauses within that rest.
+    CountsPastWfi,
     /// Timers that are overdue in a loaded state fire too early, unless the state's clock is held.
     RunsTimersWhenLoading,
     /// Loading a state fills the VLAN filter of a virtio-net device that no driver has started. Late stable releases do not.
@@ -191,6 +193,7 @@ pub(super) const ROWS: &[Row] = &[
     (InexactTimer, ALL, "riscv*", "*"),
     (OmitsTimer, before((11, 0)), "riscv*", "*"),
     (CompletedByTap, ALL, "riscv*", "virt spike"),
+    (CountsPastWfi, ALL, "riscv*", "*"),
     (RunsTimersWhenLoading, since((11, 0)), "*", "*"),
     (InvertsMachineCheck, since((9, 0)), "*", "*"),
     (FillsVlanFilter, before((10, 1)), "*", "*"),
