@@ -160,14 +160,14 @@ fn no_timeout_expires_during_a_disk_request() {
     }
 }
 
-/// After 200,000 quiet periods, the guest gets at most 100 in a second. Each has 14 instructions.
+/// After 200,000 quiet periods, the guest gets at most 100 in a second.
 #[test]
 fn guest_that_idles_for_ever_slows_down() {
     let Some(guest) = is_full().then(|| Guest::new(IDLER, QEMU.into())).flatten() else { return };
     let line = format!("record qemu --timeout 40s --name idle -- {QEMU} {MACHINE} {SLEEP_OFF}");
     guest.heddle(&line, b"").expect(8);
-    let instructions =
-        guest.heddle("get recording idle -o json", b"").expect(0).json()["instructions"].clone();
-    let periods = instructions.as_u64().unwrap() / 14;
+    let events = guest.heddle("events idle --from end-100", b"").expect(0).out;
+    let nanoseconds = events.rsplit("VirtualRt = ").next().unwrap().split(' ').next().unwrap();
+    let periods = nanoseconds.parse::<u64>().unwrap() / 1_000_000_000;
     assert!((200_000..205_000).contains(&periods), "{periods}");
 }
