@@ -183,7 +183,9 @@ async fn check_qemu(qemu: impl Fn(&str) -> String, cases: &[(&Guest, &str, &str,
                 Knob::Ram => {
                     (DivergenceKind::State, if has_snapshot { "differs in page" } else { "differs in RAM" })
                 }
-                _ => (DivergenceKind::State, if is_x86 { "1fa0" } else { "fflags 00 / 01" }),
+                _ if is_x86 => (DivergenceKind::State, "1fa0"),
+                _ if has_snapshot => (DivergenceKind::State, "fflags 0x0 / 0x1"),
+                _ => (DivergenceKind::State, "fflags 00 / 01"),
             };
             let sides = format!("{} / {}", found.expected.what, found.found.what);
             assert!(found.kind == kind && sides.contains(text), "{case}, {knob:?}: {found}");
