@@ -33,6 +33,8 @@ pub(super) fn key(build: &QemuBuild, spec: &QemuSpec, plan: &Plan, search_path: 
     for (option, value) in spec.arguments.iter().zip(arguments.iter_mut().skip(1)) {
         match option.as_str() {
             "-append" => value.clear(),
+            // The planner may have written the current time there.
+            "-rtc" => *value = value.replace(|c: char| c.is_ascii_digit(), "0"),
             "-kernel" => {
                 let number: usize = value.strip_prefix("{file:")?.strip_suffix('}')?.parse().ok()?;
                 *value = format!("{:?}", kernel_format(plan.files.get(number)?)?);
