@@ -23,7 +23,7 @@ use heddle_qemu::adaptation::Adaptation;
 use heddle_qemu::adaptation::fields::ResetStates;
 use heddle_qemu::capabilities::{Capabilities, Quirk};
 use heddle_qemu::saved_state;
-use heddle_qemu::vmstate::{self, PAGE, VmState, WithoutRam};
+use heddle_qemu::vmstate::{self, PAGE, RAM_BYTES_MAX, VmState, WithoutRam};
 use heddle_replay_engine::page_hash::page_hash;
 use heddle_replay_engine::page_tree::{BlockSource, PageTree};
 use serde::{Deserialize, Serialize};
@@ -41,8 +41,7 @@ const BLOB_BLOCK: usize = 64 << 10;
 const VM_STATE_CLUSTER: usize = 16 << 10;
 /// The amount of a VM state that is written at a time.
 const WRITE_BYTES: usize = 256 << 10;
-/// Limits that keep a corrupt root block from causing huge allocations.
-const RAM_BYTES_MAX: u64 = 80 << 30;
+/// A limit that keeps a corrupt root block from causing huge allocations.
 const BLOB_BYTES_MAX: u64 = 256 << 20;
 /// The size of an entry in a disk's cluster list: an index and a hash.
 const CLUSTER_ENTRY_BYTES: usize = 40;
@@ -446,9 +445,7 @@ pub fn restore(
     let ram = (0..root.ram.len()).map(|block| pages(root, block, source)).collect::<Result<Vec<_>>>()?;
     let icount = root.position.icount;
     let snapshot = Some(NewSnapshot { name: VM_STATE, icount, clusters: vec![], vm_state: &[] });
-    qcow2::write_with(vm_state, &vm_state_contents(snapshot), VM_STATE_CLUSTER, |file| {
-        write_stream(file, root, &parts, &ram)
-    })?;
+    write_vm_state_with(vm_state, snapshot, |file| write_stream(file, root, &parts, &ram))?;
     if let Some(packets) = &root.packets {
         std::fs::write(root.tap_file(PACKETS, vm_state), [&get_blob(packets, source)?, PACKETS_END].concat())
             .context("cannot write the waiting network packets")?;
@@ -510,11 +507,20 @@ pub fn write_overlay(
 
 /// Creates the qcow2 file in which QEMU saves VM states.
 pub fn write_vm_state(path: &Path, snapshot: Option<NewSnapshot>) -> Result<()> {
-    qcow2::write_with(path, &vm_state_contents(snapshot), VM_STATE_CLUSTER, |_| Ok(()))
+    write_vm_state_with(path, snapshot, |_| Ok(()))
 }
 
-fn vm_state_contents(snapshot: Option<NewSnapshot>) -> Contents {
-    Contents { guest_bytes: 1 << 20, backing: None, snapshot }
+fn write_vm_state_with(
+    path: &Path,
+    snapshot: Option<NewSnapshot>,
+    append: impl FnOnce(&File) -> Result<()>,
+) -> Result<()> {
+    qcow2::write_with(
+        path,
+        &Contents { guest_bytes: 1 << 20, backing: None, snapshot },
+        VM_STATE_CLUSTER,
+        append,
+    )
 }
 
 #[cfg(test)]

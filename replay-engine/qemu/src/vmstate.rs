@@ -42,7 +42,7 @@ const RAM: &str = "ram";
 const FIELDS_MAX: usize = 1 << 20;
 const BLOCKS_MAX: usize = 256;
 /// The maximum total size of all RAM blocks: the largest guest RAM plus a margin for video RAM and ROMs.
-const RAM_BYTES_MAX: u64 = 80 << 30;
+pub const RAM_BYTES_MAX: u64 = 80 << 30;
 /// The maximum total size of all field names, in bytes. The limit is needed because a short JSON description
 /// can declare a huge array, and each element gets a name.
 const NAMES_BYTES_MAX: usize = 256 << 20;

@@ -246,14 +246,20 @@ impl<'f> Qcow2<'f> {
 
     /// Returns a reader of a snapshot's VM state.
     pub fn read_vm_state(&self, snapshot: &Snapshot) -> Result<impl Read + use<'f>> {
+        let clusters = self.vm_state_clusters(snapshot)?;
+        let reader = ClusterReader { file: self.file, cluster_bytes: self.cluster, clusters, at: 0 };
+        Ok(reader.take(snapshot.vm_state_bytes))
+    }
+
+    /// Returns every cluster of a snapshot's VM state, in order.
+    fn vm_state_clusters(&self, snapshot: &Snapshot) -> Result<Vec<Cluster>> {
         let first = vm_state_table(snapshot.guest_bytes, self.cluster) * (self.cluster / 8);
-        let mut clusters =
-            vec![Cluster::Zero; usize::try_from(snapshot.vm_state_bytes.div_ceil(self.cluster))?];
-        for (index, cluster) in self.clusters_from(snapshot, first, first + clusters.len() as u64)? {
+        let count = snapshot.vm_state_bytes.div_ceil(self.cluster);
+        let mut clusters = vec![Cluster::Zero; usize::try_from(count)?];
+        for (index, cluster) in self.clusters_from(snapshot, first, first + count)? {
             clusters[(index - first) as usize] = cluster;
         }
-        Ok(ClusterReader { file: self.file, cluster_bytes: self.cluster, clusters, at: 0 }
-            .take(snapshot.vm_state_bytes))
+        Ok(clusters)
     }
 
     /// Frees the disk space of a snapshot's VM state by punching holes in the file. This is safe because QEMU
@@ -263,17 +269,12 @@ impl<'f> Qcow2<'f> {
     /// never complete during a recording.
     pub fn punch_vm_state(&self, snapshot: &Snapshot) -> Result<()> {
         use rustix::fs::{FallocateFlags, fallocate};
-        let first = vm_state_table(snapshot.guest_bytes, self.cluster) * (self.cluster / 8);
-        let count = snapshot.vm_state_bytes.div_ceil(self.cluster);
-        let clusters = self.clusters_from(snapshot, first, first + count)?.into_iter();
-        let offsets = Vec::from_iter(clusters.filter_map(|(_, cluster)| match cluster {
-            Cluster::At(offset) => Some(offset),
-            Cluster::Zero => None,
-        }));
-        for run in offsets.chunk_by(|one, next| one + self.cluster == *next) {
-            let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            fallocate(self.file, flags, run[0], run.len() as u64 * self.cluster)
-                .context("cannot punch a hole in the qcow2 file")?;
+        for run in runs(&self.vm_state_clusters(snapshot)?, self.cluster) {
+            if let Cluster::At(offset) = run[0] {
+                let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+                fallocate(self.file, flags, offset, run.len() as u64 * self.cluster)
+                    .context("cannot punch a hole in the qcow2 file")?;
+            }
         }
         Ok(())
     }
@@ -290,15 +291,25 @@ struct ClusterReader<'f> {
 impl Read for ClusterReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         let within = self.at % self.cluster_bytes;
-        let count = buffer.len().min((self.cluster_bytes - within) as usize);
-        match self.clusters.get((self.at / self.cluster_bytes) as usize) {
-            Some(Cluster::At(offset)) => self.file.read_exact_at(&mut buffer[..count], offset + within)?,
-            Some(Cluster::Zero) => buffer[..count].fill(0),
-            None => return Ok(0),
+        let rest = self.clusters.get((self.at / self.cluster_bytes) as usize..).unwrap_or_default();
+        let wanted = (within + buffer.len() as u64).div_ceil(self.cluster_bytes) as usize;
+        let Some(run) = runs(&rest[..wanted.min(rest.len())], self.cluster_bytes).next() else {
+            return Ok(0);
+        };
+        let count = buffer.len().min((run.len() as u64 * self.cluster_bytes - within) as usize);
+        match run[0] {
+            Cluster::At(offset) => self.file.read_exact_at(&mut buffer[..count], offset + within)?,
+            Cluster::Zero => buffer[..count].fill(0),
         }
         self.at += count as u64;
         Ok(count)
     }
+}
+
+/// Groups the clusters that are adjacent in the file, so that one system call can cover them.
+fn runs(clusters: &[Cluster], cluster_bytes: u64) -> impl Iterator<Item = &[Cluster]> {
+    clusters
+        .chunk_by(move |one, next| matches!(one, Cluster::At(at) if *next == Cluster::At(at + cluster_bytes)))
 }
 
 /// Returns the index of the first L1 entry that maps the VM state.
