@@ -6,6 +6,7 @@
 pub mod skips;
 
 use super::internals::{EXTERNAL, GUEST_CLOCK, Machine, MainLoopPoll, Notifier, Opaque, Timers, WakeUps};
+use super::skips_idle_time;
 use core::ptr::null_mut;
 
 /// The longest time for which an event waits for the guest's next timer. With `shift=auto`, QEMU has a timer of this period.
@@ -14,7 +15,7 @@ const WAIT_NANOSECONDS_MAX: i64 = 100_000_000;
 /// Starts to watch the queue, and to skip idle time if the node wants that. Returns `None` if QEMU lacks a function.
 pub fn watch() -> Option<()> {
     static mut NOTIFIER: Notifier = Notifier { notify: around_poll, links: [null_mut(); 2] };
-    if skips::is_enabled() && skips::start().is_none() {
+    if skips_idle_time() && skips::start().is_none() {
         skips::give_up();
     }
     Timers::get().zip(Machine::get())?;
@@ -28,7 +29,7 @@ unsafe extern "C" fn around_poll(_: *mut Notifier, poll: Opaque) {
     // SAFETY: the caller holds the replay lock and the main lock, and passes a `MainLoopPoll`.
     unsafe {
         wake_if_needed();
-        if skips::is_enabled() {
+        if skips_idle_time() {
             skips::polled(&mut *poll.cast::<MainLoopPoll>());
         }
     }
@@ -43,7 +44,7 @@ unsafe fn wake_if_needed() {
     unsafe {
         if (qemu.replay_has_events)() && (machine.runstate_is_running)() && (timers.all_cpu_threads_idle)() {
             let wait = (timers.qemu_clock_deadline_ns_all)(GUEST_CLOCK, !EXTERNAL);
-            if skips::is_enabled() || !(0..=WAIT_NANOSECONDS_MAX).contains(&wait) {
+            if skips_idle_time() || !(0..=WAIT_NANOSECONDS_MAX).contains(&wait) {
                 (qemu.qemu_clock_notify)(GUEST_CLOCK);
             }
         }

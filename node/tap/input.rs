@@ -14,7 +14,7 @@
 use super::disks::inode;
 use super::layout::{MONITOR_STDIN, VIRTIO_STDIN};
 use super::runtime::unread;
-use super::{budget, chardev, deadlock, has_device, header, readlink, usleep, virtio_input};
+use super::{budget, chardev, deadlock, has_device, header, readlink, skips_idle_time, usleep, virtio_input};
 use core::ffi::{CStr, c_int, c_short};
 use core::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 
@@ -59,15 +59,13 @@ pub fn is_queued() -> bool {
     ports_with_input().next().is_some()
 }
 
-/// Returns whether a poll since the previous call has found a port that has both input and room for it. That input may still be
-/// with the node.
+/// Returns whether a poll since the previous call has found input that the guest can accept, in a pipe or still in the node.
 pub fn take_is_reading() -> bool {
     IS_READING.swap(false, Ordering::Relaxed)
 }
 
 /// Adjusts the result of one of the main loop's polls.
 pub fn polled(fds: &mut [PollFd]) {
-    let is_watched = header().is_some_and(|header| header.skips_idle_time.load(Ordering::Relaxed) != 0);
     for polled in fds {
         let Some(state) = STATES.get(polled.fd as usize) else { continue };
         if state.load(Ordering::Relaxed) == UNKNOWN {
@@ -78,8 +76,8 @@ pub fn polled(fds: &mut [PollFd]) {
                 chardev::register();
             }
         }
-        if is_watched && matches!(state.load(Ordering::Relaxed), INPUT | HIDDEN | VIRTIO) {
-            note_room(polled);
+        if skips_idle_time() && matches!(state.load(Ordering::Relaxed), INPUT | HIDDEN | VIRTIO) {
+            note_input(polled);
         }
         if polled.revents == 0 {
             continue;
@@ -112,8 +110,8 @@ pub fn polled(fds: &mut [PollFd]) {
     }
 }
 
-/// Notes that a guest's port has room for input. QEMU polls no other port.
-fn note_room(port: &PollFd) {
+/// Notes if input is waiting for `port`, in its pipe or in the node. QEMU polls a port only while the guest can accept input there.
+fn note_input(port: &PollFd) {
     let is_on_its_way =
         || inode(port.fd).is_some_and(|pipe| ports_with_input().any(|number| number == pipe.number));
     if (port.revents != 0 && has_unread(port.fd)) || (is_queued() && is_on_its_way()) {

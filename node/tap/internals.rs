@@ -3,9 +3,10 @@
 //! Unless noted, everything is the same in QEMU 7.2, 10.0 and 11.1 on 64-bit hosts. QEMU promises none of it, so the tap checks
 //! each layout that it can before the guest starts, and `heddle doctor` runs each device on each build.
 
-use super::exported::symbol;
+use super::exported::{symbol, symbol_or_local};
 use super::runtime::SetOnce;
 use core::ffi::{CStr, c_char, c_int, c_uint, c_void};
+use core::sync::atomic::{AtomicI32, AtomicI64, Ordering};
 
 /// A pointer to a structure whose layout the tap does not know.
 pub type Opaque = *mut c_void;
@@ -279,7 +280,7 @@ pub const EXTERNAL: c_int = 1;
 pub const SERIAL_DUE_AT: i64 = 1;
 
 /// The variable with the state of the clocks, and the indexes of three of its 64-bit words.
-pub const TIMERS_STATE: &CStr = c"timers_state";
+const TIMERS_STATE: &CStr = c"timers_state";
 /// `qemu_icount_bias`, the part of the guest's time that instructions do not account for.
 pub const CLOCK_BIAS: usize = 5;
 /// `vm_clock_warp_start`, which is -1 outside an idle period.
@@ -288,11 +289,30 @@ pub const PENDING_WARP: usize = 6;
 pub const CLOCK_OFFSET: usize = 7;
 /// The variable with the mode of icount, and its value for `shift=auto`.
 pub const USE_ICOUNT: &CStr = c"use_icount";
-pub const ADAPTIVE_ICOUNT: c_int = 2;
+const ADAPTIVE_ICOUNT: c_int = 2;
 /// The checkpoints at the start and at the end of an idle period, and the clock whose time follows each in the log.
 pub const WARP_START: c_int = 0;
 pub const WARP_ACCOUNT: c_int = 1;
 pub const LOGGED_VIRTUAL_RT: c_int = 1;
+
+/// QEMU's variables for the guest's time.
+pub struct Clock {
+    /// The first words of `timers_state`.
+    pub state: &'static [AtomicI64; CLOCK_OFFSET + 1],
+    mode: &'static AtomicI32,
+}
+
+impl Clock {
+    pub fn find() -> Option<Clock> {
+        // SAFETY: the variables have these types.
+        unsafe { Some(Clock { state: symbol_or_local(TIMERS_STATE)?, mode: symbol_or_local(USE_ICOUNT)? }) }
+    }
+
+    /// Returns whether QEMU runs with `shift=auto`.
+    pub fn is_adaptive(&self) -> bool {
+        self.mode.load(Ordering::Relaxed) == ADAPTIVE_ICOUNT
+    }
+}
 
 /// The start of `QEMUBH`.
 #[repr(C)]
@@ -408,6 +428,7 @@ pub const HART_WORDS: usize = 8192;
 /// The type of RISC-V's timer device, and the name of its memory region.
 pub const ACLINT_TYPE: &CStr = c"riscv.aclint.mtimer";
 pub const ACLINT_REGION: &CStr = c"riscv.aclint.mtimer[0]";
+/// The type of the RTC of RISC-V's `virt` board.
 pub const RTC_TYPE: &CStr = c"goldfish_rtc";
 /// The version of the RTC's state whose `post_load` only sets the alarm. QEMU has it since 7.2.17, 8.2.10, 9.2.3 and 10.0.
 pub const RTC_VERSION: c_int = 3;

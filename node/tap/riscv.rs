@@ -8,7 +8,9 @@
 //! i64 harts | i64 offset of mtime | i64 flags of each hart | i64 deadline of each timer, or -1          all big-endian
 //! ```
 //!
-//! The timers are those of the ACLINT, then those of each hart, and last that of the RTC. QEMU's main thread makes all calls, while the vCPU is paused.
+//! The timers are those of the ACLINT, then those of each hart, and last that of the RTC.
+//!
+//! QEMU's main thread makes all calls, while the vCPU is paused.
 
 mod parts;
 mod rtc;

@@ -282,6 +282,11 @@ fn is_following() -> bool {
     header().is_some_and(|header| header.mode.load(Ordering::Relaxed) == TapMode::Follow as u32)
 }
 
+/// Returns whether the node wants the guest's idle time skipped, and the tap has not given up on that.
+fn skips_idle_time() -> bool {
+    header().is_some_and(|header| header.skips_idle_time.load(Ordering::Relaxed) != 0)
+}
+
 /// Returns whether the node has reported one of `devices`, which are bits of the header's field of that name.
 fn has_device(devices: u64) -> bool {
     header().is_some_and(|header| header.devices.load(Ordering::Relaxed) & devices != 0)

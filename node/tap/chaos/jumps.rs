@@ -18,17 +18,16 @@
 
 use super::random::Random;
 use super::{HAS_PLUGIN, may_count};
-use crate::exported::symbol_or_local;
 use crate::internals::{
-    ADAPTIVE_ICOUNT, CLOCK_BIAS, EXTERNAL, GUEST_CLOCK, LOGGED_VIRTUAL_RT, Machine, Notifier, Opaque,
-    PENDING_WARP, TIMERS_STATE, Timer, Timers, USE_ICOUNT, WARP_ACCOUNT, WARP_START,
+    CLOCK_BIAS, Clock, EXTERNAL, GUEST_CLOCK, LOGGED_VIRTUAL_RT, Machine, Notifier, Opaque, PENDING_WARP,
+    Timer, Timers, WARP_ACCOUNT, WARP_START,
 };
 use crate::queued_events::has_request;
 use crate::runtime::SetOnce;
 use crate::{IOTHREAD, budget, on_behalf_of};
 use core::ffi::c_int;
 use core::ptr::null_mut;
-use core::sync::atomic::{AtomicI32, AtomicI64, Ordering};
+use core::sync::atomic::Ordering;
 
 /// The longest jump.
 const JUMP_NANOSECONDS_MAX: i64 = 1_000_000;
@@ -78,11 +77,6 @@ struct Jumps {
     visit: Timer,
 }
 
-struct Clock {
-    state: &'static [AtomicI64; PENDING_WARP + 1],
-    mode: &'static AtomicI32,
-}
-
 /// Only the vCPU thread accesses this once the guest has started.
 static mut JUMPS: Option<Jumps> = None;
 static CLOCK: SetOnce<Clock> = SetOnce::new();
@@ -90,10 +84,10 @@ static CLOCK: SetOnce<Clock> = SetOnce::new();
 /// Prepares the jumps. Returns `None` if QEMU lacks a function.
 pub(super) fn start(seed: u64) -> Option<()> {
     static mut NOTIFIER: Notifier = Notifier { notify: create_timers, links: [null_mut(); 2] };
-    // SAFETY: the variables have these types, a zeroed timer is valid, and QEMU has no vCPU thread yet.
+    // SAFETY: a zeroed timer is valid, and QEMU has no vCPU thread yet.
     unsafe {
         Timers::get()?;
-        CLOCK.set(Clock { state: symbol_or_local(TIMERS_STATE)?, mode: symbol_or_local(USE_ICOUNT)? })?;
+        CLOCK.set(Clock::find()?)?;
         JUMPS = Some(Jumps {
             random: Random(seed),
             stage: Stage::Watching,
@@ -270,7 +264,7 @@ impl Jumps {
 
 /// Moves the guest's clock forward, and logs that as an idle period. The caller must be the vCPU thread, between two runs.
 unsafe fn jump(qemu: &Timers, nanoseconds: i64) {
-    let Some(Clock { state, mode }) = CLOCK.get() else { return };
+    let Some(clock @ Clock { state, .. }) = CLOCK.get() else { return };
     let bias = &state[CLOCK_BIAS];
     // SAFETY: the caller holds the replay lock and the main lock.
     unsafe {
@@ -283,7 +277,7 @@ unsafe fn jump(qemu: &Timers, nanoseconds: i64) {
             return;
         }
         // With `shift=auto`, an idle period does not move the guest's clock past the logged time.
-        let earliest = if mode.load(Ordering::Relaxed) == ADAPTIVE_ICOUNT { now } else { 0 };
+        let earliest = if clock.is_adaptive() { now } else { 0 };
         let from = (qemu.cpu_get_clock)().max(earliest);
         let log = |checkpoint, time| {
             (qemu.replay_checkpoint)(checkpoint);

@@ -7,16 +7,16 @@
 //! With a fixed shift, the clock stands still otherwise. Each period then ends exactly at the guest's next timer, and the guest's time
 //! does not depend on the host's speed. With `shift=auto`, the clock keeps running, because QEMU adapts the shift to it.
 
-use crate::exported::{at_stop_and_start, symbol};
+use crate::exported::at_stop_and_start;
 use crate::internals::{
-    ADAPTIVE_ICOUNT, CLOCK_OFFSET, EXTERNAL, GUEST_CLOCK, IdlePeriods, Machine, MainLoopPoll, Opaque,
-    PENDING_WARP, POLL_FILL, Requests, TIMERS_STATE, Timers, USE_ICOUNT, WakeUps,
+    CLOCK_OFFSET, Clock, EXTERNAL, GUEST_CLOCK, IdlePeriods, Machine, MainLoopPoll, Opaque, PENDING_WARP,
+    POLL_FILL, Requests, Timers, WakeUps,
 };
 use crate::queued_events::has_request;
 use crate::runtime::{ReplayLocked, SetOnce};
-use crate::{CLOCK_MONOTONIC, Timespec, clock_gettime, header, input, overlays};
+use crate::{CLOCK_MONOTONIC, Timespec, clock_gettime, header, input, overlays, skips_idle_time};
 use core::ffi::c_int;
-use core::sync::atomic::{AtomicI32, AtomicI64, AtomicU32, Ordering};
+use core::sync::atomic::{AtomicI64, AtomicU32, Ordering};
 
 /// The number of idle periods that are skipped at once after the guest's latest input or output.
 const QUIET_PERIODS_MAX: u32 = 200_000;
@@ -30,8 +30,7 @@ struct Qemu {
     timers: &'static Timers,
     machine: &'static Machine,
     wake_ups: &'static WakeUps,
-    state: &'static [AtomicI64; CLOCK_OFFSET + 1],
-    mode: &'static AtomicI32,
+    clock: Clock,
 }
 
 /// The period in which the main loop has last found the guest idle.
@@ -48,12 +47,7 @@ static PERIOD: ReplayLocked<Period> = ReplayLocked::new(Period { guest_ns: -1, h
 static IDLE_BEFORE_POLL: AtomicI64 = AtomicI64::new(-1);
 static QUIET_PERIODS: AtomicU32 = AtomicU32::new(0);
 
-/// Returns whether the node wants idle time skipped, and the tap has not given up.
-pub fn is_enabled() -> bool {
-    header().is_some_and(|header| header.skips_idle_time.load(Ordering::Relaxed) != 0)
-}
-
-/// Tells the node that idle time passes in real time.
+/// Turns skipping off. The node then warns the user.
 pub fn give_up() {
     header().inspect(|header| header.skips_idle_time.store(0, Ordering::Relaxed));
 }
@@ -66,10 +60,7 @@ pub(super) fn start() -> Option<()> {
         timers: Timers::get()?,
         machine: Machine::get()?,
         wake_ups: WakeUps::get()?,
-        // SAFETY: this is the variable's type.
-        state: unsafe { symbol(TIMERS_STATE)? },
-        // SAFETY: this is the variable's type.
-        mode: unsafe { symbol(USE_ICOUNT)? },
+        clock: Clock::find()?,
     })?;
     at_stop_and_start(stop_clock)
 }
@@ -81,8 +72,8 @@ pub fn note_activity() {
 
 /// Stops the clock again, after QEMU has started it for a guest that resumes.
 extern "C" fn stop_clock(_: Opaque, is_running: bool, _state: c_int) {
-    let Some(qemu) = QEMU.get().filter(|_| is_running && is_enabled()) else { return };
-    let offset = &qemu.state[CLOCK_OFFSET];
+    let Some(qemu) = QEMU.get().filter(|_| is_running && skips_idle_time()) else { return };
+    let offset = &qemu.clock.state[CLOCK_OFFSET];
     // SAFETY: the caller holds the main lock.
     unsafe {
         (qemu.periods.cpu_disable_ticks)();
@@ -90,12 +81,12 @@ extern "C" fn stop_clock(_: Opaque, is_running: bool, _state: c_int) {
         if (qemu.timers.cpu_get_clock)() != offset.load(Ordering::Relaxed) {
             give_up();
         }
-        if !is_enabled() || qemu.is_adaptive() {
+        if !skips_idle_time() || qemu.clock.is_adaptive() {
             return (qemu.periods.cpu_enable_ticks)();
         }
     }
     // The moment for which the clock has run must not count. QEMU starts in an idle period that has begun at time 0.
-    if let start @ 0.. = qemu.state[PENDING_WARP].load(Ordering::Relaxed) {
+    if let start @ 0.. = qemu.clock.state[PENDING_WARP].load(Ordering::Relaxed) {
         offset.store(start, Ordering::Relaxed);
     }
 }
@@ -119,7 +110,7 @@ pub(super) unsafe fn polled(poll: &mut MainLoopPoll) {
             poll.timeout_ms = poll.timeout_ms.min(if is_too_far { u32::MAX } else { PAUSE_MILLISECONDS });
             return;
         }
-        // The poll has omitted a port that was full. If the guest has run since, it may have made room.
+        // QEMU does not poll a port whose input buffer is full. If the guest has run since, it may have emptied that buffer.
         let is_poll_stale = input::is_queued() && IDLE_BEFORE_POLL.load(Ordering::Relaxed) != guest_ns;
         if is_poll_stale {
             (qemu.periods.qemu_notify_event)();
@@ -141,10 +132,6 @@ pub(super) unsafe fn polled(poll: &mut MainLoopPoll) {
 }
 
 impl Qemu {
-    fn is_adaptive(&self) -> bool {
-        self.mode.load(Ordering::Relaxed) == ADAPTIVE_ICOUNT
-    }
-
     /// Returns the time until the guest's next timer, if the guest has nothing to do until then. The caller holds both locks.
     unsafe fn idle_time_left(&self) -> Option<i64> {
         // SAFETY: the caller holds both locks.
@@ -164,11 +151,12 @@ impl Qemu {
         // SAFETY: the caller holds both locks.
         unsafe {
             (self.periods.icount_start_warp_timer)();
-            let start = self.state[PENDING_WARP].load(Ordering::Relaxed);
+            let start = self.clock.state[PENDING_WARP].load(Ordering::Relaxed);
             // With `shift=auto`, an idle period does not move the guest's time past the clock.
-            let end = left_ns.saturating_add(if self.is_adaptive() { start.max(guest_ns) } else { start });
+            let end =
+                left_ns.saturating_add(if self.clock.is_adaptive() { start.max(guest_ns) } else { start });
             let distance = end.saturating_sub((self.timers.cpu_get_clock)()).max(0);
-            self.state[CLOCK_OFFSET].fetch_add(distance, Ordering::Relaxed);
+            self.clock.state[CLOCK_OFFSET].fetch_add(distance, Ordering::Relaxed);
             // This keeps the main loop from logging the period's start a second time.
             (self.wake_ups.qemu_clock_notify)(GUEST_CLOCK);
         }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 /// The registers that hold the program counter and the condition flags. QEMU updates them only between blocks of
 /// instructions, and a replay divides the code into other blocks. `II` is x86's interrupt shadow.
 const LAZY_REGISTERS: [&str; 10] = ["RIP", "EIP", "RFL", "EFL", "II", "pc", "PC", "PSTATE", "PSR", "XPSR"];
-/// The names of RISC-V's floating-point flags, which a snapshot omits.
+/// The names of RISC-V's floating-point flags, which QEMU's saved state omits.
 const RISCV_FLAGS: [&str; 2] = ["fflags", "fcsr"];
 /// The architectures whose dump is known to consist of names and values, without TCG's internal state.
 const KNOWN_DUMPS: [&str; 6] = ["x86_64", "i386", "arm", "aarch64", "riscv32", "riscv64"];

@@ -67,7 +67,7 @@ impl Ring {
         Ok(self.read_u64(at!(restores_omitted_parts))? != 0)
     }
 
-    /// Tells the tap at which icount, if any, QEMU may drop those packets.
+    /// Tells the tap at which icount, if any, QEMU may drop the waiting network packets.
     pub(crate) fn drop_packets_at(&self, icount: Option<u64>) -> Result<()> {
         self.set(at!(drops_packets_at), icount.map_or(0, |icount| icount.saturating_add(1)))
     }
