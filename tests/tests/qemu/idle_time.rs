@@ -1,7 +1,7 @@
 //! Tests the skipping of idle time, with guests that would otherwise sleep for hours.
 
 use heddle_tests::assembler::Assembler;
-use heddle_tests::{CommandOutput, Embedded, is_full, root, run};
+use heddle_tests::{CommandOutput, Embedded, is_full, qemu_copy, qemu_path, root, run};
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -119,6 +119,22 @@ fn stand_ins_and_reruns_skip_idle_time_unless_sleep_is_on() {
     guest.heddle("rerun fixed --fail-on-diff", b"").expect(0);
     guest.heddle("export fixed --qemu-log log", b"").expect(0);
     assert_eq!(guest.plain("-icount shift=6,rr=replay,rrfile=log"), expected);
+}
+
+#[test]
+fn build_without_modules_skips_idle_time_unless_it_is_stripped() {
+    let dir = tempfile::tempdir().unwrap();
+    let unstripped =
+        qemu_copy::unstripped_without_modules(qemu_path("riscv64"), dir.path().join("unstripped"));
+    let Some(guest) = Guest::new("mv a0, s6; call sleep", unstripped) else { return };
+    assert_eq!(guest.record("--strict", SLEEP_OFF, b""), "aaaaaaaaaaaaaaab\n");
+
+    let stripped = qemu_copy::stripped(qemu_path("riscv64"), dir.path().join("stripped"));
+    let Some(guest) = Guest::new("li a0, 1000; call sleep", stripped) else { return };
+    let record =
+        |options| guest.heddle(&format!("record qemu {options} -- {QEMU} {MACHINE} {SLEEP_OFF}"), b"");
+    assert!(record("").expect(0).err.contains("idle time passes in real time"));
+    assert!(record("--strict").expect(2).err.contains("sleep=off cannot be recorded"));
 }
 
 #[test]
