@@ -3,6 +3,16 @@
 use crate::{RegisterHash, Tlb};
 use std::ops::Range;
 
+/// The way in which native code finds the RAM for a load or a store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Addressing {
+    /// Every access looks its page up in the TLB.
+    Translated,
+    /// Addresses are physical, and all of RAM may be read without the TLB. The code runs only while
+    /// [`MmuIndex::Bare`](crate::MmuIndex::Bare) is selected.
+    Flat,
+}
+
 /// The work that native code does for observers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Instrumentation {
@@ -132,6 +142,8 @@ pub(crate) struct Frame {
     pub(crate) exit_pc: u64,
     /// An encoded [`ExitPoint`].
     pub(crate) exit_point: u64,
+    /// `load_tlb`, or with [`Addressing::Flat`] the host address of RAM minus its physical address.
+    pub(crate) memory: u64,
 }
 
 pub(crate) const NO_RESERVATION: u64 = 0;

@@ -184,7 +184,53 @@ pub enum Instruction {
     Interpret,
 }
 
+/// A register that an instruction overwrites.
+#[derive(Clone, Copy)]
+pub(crate) enum Destination {
+    Integer(Register),
+    Float(Register),
+}
+
+impl Float {
+    fn writes_integer(self) -> bool {
+        matches!(
+            self,
+            Float::ToBits | Float::ToInteger { .. } | Float::Equal | Float::Less | Float::LessEqual
+        )
+    }
+}
+
 impl Instruction {
+    /// Returns the register that the instruction overwrites, unless that is x0.
+    pub(crate) fn destination(self) -> Option<Destination> {
+        use Instruction::*;
+        let rd = match self {
+            Float { operation, rd, .. } if operation.writes_integer() => rd,
+            Float { rd, .. } | FloatLoad { rd, .. } => return Some(Destination::Float(rd)),
+            Binary { rd, .. } | Unary { rd, .. } | ShiftAdd { rd, .. } | CodeAddress { rd, .. } => rd,
+            Load { rd, .. } | Atomic { rd, .. } | Status(StatusUpdate { rd, .. }) => rd,
+            Jump { link, .. } | JumpRegister { link, .. } => link,
+            Nop | Store { .. } | FloatStore { .. } | Branch { .. } | Interpret => return None,
+        };
+        (rd != Register::ZERO).then_some(Destination::Integer(rd))
+    }
+
+    /// Returns the integer registers that a common instruction reads, padded with x0.
+    pub(crate) fn sources(self) -> [Register; 2] {
+        use Instruction::*;
+        match self {
+            Binary { a, b: Source::Register(b), .. } | ShiftAdd { a, b, .. } | Branch { a, b, .. } => [a, b],
+            Store { value, to: Location { base, .. } } | Atomic { base, value, .. } => [base, value],
+            Binary { a, .. } | Unary { a, .. } | JumpRegister { base: a, .. } => [a, Register::ZERO],
+            Load { from: at, .. } | FloatLoad { from: at, .. } | FloatStore { to: at, .. } => {
+                [at.base, Register::ZERO]
+            }
+            Nop | CodeAddress { .. } | Float { .. } | Status(_) | Jump { .. } | Interpret => {
+                [Register::ZERO; 2]
+            }
+        }
+    }
+
     /// Returns whether the instruction is a jump or a branch.
     pub(crate) fn is_jump(self) -> bool {
         matches!(

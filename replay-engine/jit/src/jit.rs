@@ -1,9 +1,9 @@
 //! The cache of native code: compiles pages, finds their entry points, and runs them.
 
 use crate::code_buffer::CodeBuffer;
-use crate::frame::{ExecutedBlock, ExitPoint, Frame, Guest, Instrumentation, NO_RESERVATION};
+use crate::frame::{Addressing, ExecutedBlock, ExitPoint, Frame, Guest, Instrumentation, NO_RESERVATION};
 use crate::ir::{BLOCK_MAX, Block};
-use crate::{Access, PAGE, WORD, peephole, x86};
+use crate::{Access, MmuIndex, PAGE, RAM_BASE, WORD, peephole, x86};
 use memmap2::{MmapMut, MmapOptions};
 use std::collections::HashSet;
 use std::io;
@@ -60,12 +60,20 @@ pub struct Jit {
 
 impl Jit {
     /// Creates an empty cache that holds up to `code_bytes` of native code, for a guest with `ram_bytes` of RAM.
-    pub fn new(ram_bytes: usize, code_bytes: u32, instrumentation: Instrumentation) -> Result<Jit, Error> {
+    pub fn new(
+        ram_bytes: usize,
+        code_bytes: u32,
+        instrumentation: Instrumentation,
+        addressing: Addressing,
+    ) -> Result<Jit, Error> {
         if !cfg!(target_arch = "x86_64") {
             return Err(Error::UnsupportedHost);
         }
         let lists_blocks = instrumentation.lists_blocks;
-        let (runtime, shared_code) = x86::Runtime::new(instrumentation);
+        // The bounds of RAM must fit into an instruction.
+        let flat_bytes =
+            i32::try_from(ram_bytes).ok().filter(|_| addressing == Addressing::Flat && ram_bytes >= PAGE);
+        let (runtime, shared_code) = x86::Runtime::new(instrumentation, flat_bytes);
         // Jumps within the buffer have 32-bit signed distances.
         let mut code = CodeBuffer::new((code_bytes as usize).clamp(PAGE, 1 << 30))?;
         code.append(&shared_code)?;
@@ -129,7 +137,7 @@ impl Jit {
     ///
     /// # Panics
     /// Panics if the guest's TLB was created for other RAM, or this cache for less RAM, or if the guest lacks a
-    /// field that the instrumentation needs.
+    /// field that the instrumentation needs. With [`Addressing::Flat`], also panics if addresses are translated.
     #[inline(always)]
     pub fn run(&mut self, guest: &mut Guest, offset: u16) -> Exit {
         let tables = self.entry_points.as_chunks::<4>().0;
@@ -144,6 +152,16 @@ impl Jit {
             guest.reservation.map_or((NO_RESERVATION, 0), |(at, value)| (ram.wrapping_add(at), value));
         let budget =
             if self.executed.is_empty() { guest.budget } else { guest.budget.min(LISTED_MAX as u64) };
+        let load_tlb = guest.tlb.set_address(Access::Load);
+        let mut memory = load_tlb;
+        if let Some(bytes) = self.runtime.flat_bytes {
+            assert!(guest.ram.len() >= bytes as usize, "the guest has less RAM than the JIT was created for");
+            assert!(
+                guest.tlb.mmu_index(Access::Load) == MmuIndex::Bare,
+                "the guest's addresses are not flat"
+            );
+            memory = ram.wrapping_sub(RAM_BASE);
+        }
         let mut register_hash = 0;
         if self.runtime.instrumentation.hashes_registers {
             let hash = guest.register_hash.as_deref_mut().expect("the guest has no hash of its registers");
@@ -166,7 +184,7 @@ impl Jit {
             status: guest.status,
             x: guest.x.as_mut_ptr().expose_provenance() as u64,
             f: guest.f.as_mut_ptr().expose_provenance() as u64,
-            load_tlb: guest.tlb.set_address(Access::Load),
+            load_tlb,
             fetch_tlb: guest.tlb.set_address(Access::Fetch),
             entry_points: (tables.as_ptr().expose_provenance() as u64).wrapping_sub(ram.wrapping_mul(2)),
             code_buffer: self.code.as_ptr().expose_provenance() as u64,
@@ -177,10 +195,11 @@ impl Jit {
             written_words,
             exit_pc: code_address + u64::from(offset) % PAGE as u64,
             exit_point: 0,
+            memory,
         };
         // SAFETY: `self.code` starts with the runtime, and every entry point is 0 or the start of a compiled block.
         // The frame points to registers and RAM that are borrowed exclusively. The assertions above ensure that
-        // all TLB entries lie within that RAM, and that the table of entry points and the marks cover it.
+        // all TLB entries and flat addresses lie within that RAM, and that the table of entry points and the marks cover it.
         // The budget keeps the list of blocks within `self.executed`. A `RegisterHash` exists only if the host has AES.
         unsafe { self.runtime.enter(self.code.as_ptr(), entry_point, &mut frame) };
 

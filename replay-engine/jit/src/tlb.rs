@@ -4,7 +4,7 @@
 //! guest state, and the guest cannot observe it: the machine adds an entry only after its slow path has allowed
 //! the access with the same privileges, and removes the entry together with the architectural one.
 
-use crate::PAGE;
+use crate::{PAGE, RAM_BASE};
 
 /// The number of entries in each set. A set is direct-mapped by the low bits of the virtual page number.
 pub const TLB_ENTRIES: usize = 256;
@@ -122,7 +122,7 @@ impl Tlb {
     /// [`Instrumentation::watched_offsets`](crate::Instrumentation::watched_offsets).
     ///
     /// # Panics
-    /// Panics if the page is outside RAM.
+    /// Panics if the page is outside RAM, or if [`MmuIndex::Bare`] is selected and `va` is not its physical address.
     #[inline]
     pub fn insert(&mut self, va: u64, page: usize, access: Access, is_watched: bool) {
         assert!(page < self.ram_bytes / PAGE, "page {page} is outside the guest's RAM");
@@ -131,6 +131,8 @@ impl Tlb {
         }
         let slot = self.slot(va, access);
         let tag = va & !(PAGE as u64 - 1);
+        let is_identity = tag == RAM_BASE + (page * PAGE) as u64;
+        assert!(is_identity || self.mmu_index(access) != MmuIndex::Bare, "{va:#x} is not in page {page}");
         let addend = self.host_address(page).wrapping_sub(tag);
         let tag = if is_watched { tag | WATCHED } else { tag };
         let old = std::mem::replace(&mut self.tables[access as usize][slot], Entry { tag, addend });
@@ -241,7 +243,7 @@ mod tests {
 
     #[test]
     fn flushing_stores_to_a_page_keeps_other_entries() {
-        let sets = [MmuIndex::Bare, MmuIndex::User, MmuIndex::Supervisor, MmuIndex::SupervisorSum];
+        let sets = TRANSLATED;
         let mut tlb = Tlb::new(&[0; RAM_PAGES * PAGE]);
         for mmu_index in sets {
             (0..100).for_each(|vpn| insert(&mut tlb, mmu_index, vpn << 12, vpn as usize % RAM_PAGES));
@@ -262,11 +264,17 @@ mod tests {
     fn access_must_lie_within_one_page() {
         let mut tlb = Tlb::new(&[0; RAM_PAGES * PAGE]);
         for va in [0, 0x1000, !0xfff] {
-            insert(&mut tlb, MmuIndex::Bare, va, 2);
+            insert(&mut tlb, MmuIndex::User, va, 2);
         }
         assert_eq!(tlb.find::<8>(0xff7, Access::Load), Some(0x2ff7));
         assert_eq!(tlb.find::<8>(0xff9, Access::Load), None);
         assert_eq!(tlb.find::<2>(u64::MAX, Access::Load), None);
+    }
+
+    #[test]
+    #[should_panic(expected = "is not in page 2")]
+    fn rejects_a_translation_in_the_bare_set() {
+        insert(&mut Tlb::new(&[0; RAM_PAGES * PAGE]), MmuIndex::Bare, RAM_BASE, 2);
     }
 
     #[test]

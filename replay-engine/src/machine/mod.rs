@@ -58,7 +58,7 @@ use ram::Ram;
 use serde::Serialize;
 
 /// The guest-physical address at which RAM starts.
-pub const RAM_BASE: u64 = 0x8000_0000;
+pub const RAM_BASE: u64 = heddle_jit::RAM_BASE;
 
 /// The host services that the machine calls while it executes guest code.
 pub trait HostInterface {

@@ -230,6 +230,9 @@ impl Machine {
             marks_stores: self.ram.written.is_some(),
         };
         self.exec.code_cache.native.instrument(instrumentation);
+        if !all.watches.is_empty() || self.footprint.is_some() {
+            self.exec.code_cache.native.require_tlb();
+        }
         self.ram.device_writes =
             (all.device_writes || all.watches.iter().any(|watch| watch.is_physical)).then(Vec::new);
         if !all.watches.is_empty() || all.has_breakpoints() {

@@ -54,7 +54,8 @@ fn compare(seed: u64) -> (u64, u64) {
     let mut rng = ChaCha8Rng::seed_from_u64(!seed);
     let [mut interpreted, mut compiled, mut switching] =
         [Execution::Interpreter, EAGER, Execution::Jit].map(|execution| start(seed, execution));
-    if seed % 3 == 0 {
+    // The remainder modulo 3 selects the privilege mode.
+    if seed % 4 == 0 {
         for guest in [&mut interpreted, &mut compiled, &mut switching] {
             guest.machine_mut().hash_registers();
         }

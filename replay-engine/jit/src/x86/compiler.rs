@@ -11,12 +11,12 @@ use super::Runtime;
 use super::assembler::{Alu, Assembler, Cc, Label, Operand, Reg, Single};
 use super::registers::*;
 use super::runtime::LEAVE_TO_ADDRESS;
-use crate::PAGE;
 use crate::frame::{ExecutedBlock, ExitPoint, FloatMode};
 use crate::groups::Group;
 use crate::ir::Size::{Double, Word};
 use crate::ir::{Block, Condition, Instruction, Register, Size, StatusUpdate};
 use crate::tlb::Entry;
+use crate::{PAGE, loops};
 use float::TinyResult;
 use memory::WatchedPage;
 use std::mem::offset_of;
@@ -24,9 +24,16 @@ use std::mem::offset_of;
 /// Compiles blocks for the offset `origin` of the code buffer. Returns the code, and the offset of each block.
 pub(crate) fn compile(runtime: &Runtime, blocks: &[Block], origin: usize) -> (Vec<u8>, Vec<usize>) {
     let mut asm = Assembler::new(origin);
+    let mut allocations = vec![Allocation::DEFAULT; blocks.len()];
+    for found in loops::find(blocks) {
+        let allocation = Allocation::for_loop(&found);
+        found.blocks.iter().for_each(|block| allocations[*block] = allocation);
+    }
     let mut compiler = Compiler {
+        allocations,
+        allocation: Allocation::DEFAULT,
         labels: blocks.iter().map(|_| asm.new_label()).collect(),
-        leave: asm.label_at(runtime.leave),
+        leaves: vec![(Allocation::DEFAULT, asm.label_at(runtime.leave))],
         leave_to_address: asm.label_at(LEAVE_TO_ADDRESS),
         asm,
         runtime,
@@ -40,7 +47,9 @@ pub(crate) fn compile(runtime: &Runtime, blocks: &[Block], origin: usize) -> (Ve
         group_fallbacks: Some(vec![]),
         cold: vec![],
     };
-    let offsets = (0..blocks.len()).map(|block| compiler.emit_block(block)).collect();
+    let starts = Vec::from_iter((0..blocks.len()).map(|block| compiler.emit_block(block)));
+    let offsets =
+        starts.into_iter().enumerate().map(|(block, start)| compiler.emit_entry(block, start)).collect();
     compiler.emit_cold_code();
     (compiler.asm.finish(), offsets)
 }
@@ -48,8 +57,8 @@ pub(crate) fn compile(runtime: &Runtime, blocks: &[Block], origin: usize) -> (Ve
 /// Code that rarely runs.
 enum Cold {
     Leave(ExitPoint),
-    /// A jump to this offset from the start of the page, which lies in another page.
-    FarJump(i32),
+    /// A jump to this offset from the start of the page, which lies in another page or has another allocation.
+    Jump(i32),
     /// A copy of a block's end, in which each memory access has its own TLB lookup. It is entered at the labels,
     /// which belong to the instructions with the given indices.
     Ungrouped(usize, Vec<(usize, Label)>),
@@ -68,7 +77,11 @@ struct Compiler<'a> {
     blocks: &'a [Block],
     /// The label of each block.
     labels: Vec<Label>,
-    leave: Label,
+    /// The allocation of each block, and that of the code being emitted.
+    allocations: Vec<Allocation>,
+    allocation: Allocation,
+    /// For each allocation that has needed one, the label of code that leads to [`Runtime::leave`].
+    leaves: Vec<(Allocation, Label)>,
     leave_to_address: Label,
     /// The block being compiled, and the index of the instruction in it.
     block: usize,
@@ -83,7 +96,7 @@ struct Compiler<'a> {
     group: Option<(Group, usize)>,
     /// The labels at which the current block's groups continue if their lookup fails. `None` disables groups.
     group_fallbacks: Option<Vec<(usize, Label)>>,
-    cold: Vec<(Label, Cold)>,
+    cold: Vec<(Label, Allocation, Cold)>,
 }
 
 impl<'a> Compiler<'a> {
@@ -91,6 +104,7 @@ impl<'a> Compiler<'a> {
     fn emit_block(&mut self, block: usize) -> usize {
         let offset = self.asm.offset();
         self.asm.bind(self.labels[block]);
+        self.allocation = self.allocations[block];
         self.move_to(block, 0);
         self.next_label = self.labels.get(block + 1).copied();
         let instructions = self.remaining_instructions().len() as i32;
@@ -103,6 +117,17 @@ impl<'a> Compiler<'a> {
         if let Some(fallbacks) = self.group_fallbacks.replace(vec![]).filter(|labels| !labels.is_empty()) {
             self.defer(Cold::Ungrouped(block, fallbacks));
         }
+        offset
+    }
+
+    /// Returns the offset at which code with the default allocation enters a block that has the offset `start`.
+    fn emit_entry(&mut self, block: usize, start: usize) -> usize {
+        if self.allocations[block] == Allocation::DEFAULT {
+            return start;
+        }
+        let offset = self.asm.offset();
+        Allocation::DEFAULT.change_to(self.allocations[block], &mut self.asm);
+        self.asm.jump(self.labels[block]);
         offset
     }
 
@@ -156,31 +181,31 @@ impl<'a> Compiler<'a> {
         match instruction {
             Instruction::Nop => {}
             Instruction::Binary { operation, width, rd, a, b } => {
-                self.binary(operation, width, rd, place(a), source(b));
+                self.binary(operation, width, rd, self.allocation.place(a), self.allocation.source(b));
             }
-            Instruction::Unary { operation, rd, a } => self.unary(operation, rd, place(a)),
+            Instruction::Unary { operation, rd, a } => self.unary(operation, rd, self.allocation.place(a)),
             Instruction::ShiftAdd { rd, a, a_width, shift, b } => {
-                self.shift_add(rd, place(a), a_width, shift, place(b));
+                self.shift_add(rd, self.allocation.place(a), a_width, shift, self.allocation.place(b));
             }
             Instruction::CodeAddress { rd, offset } => self.set_code_address(rd, offset),
             Instruction::Load { rd, from, is_signed } => self.load(rd, from, is_signed),
-            Instruction::Store { value, to } => self.store(place(value), to),
+            Instruction::Store { value, to } => self.store(self.allocation.place(value), to),
             Instruction::FloatLoad { rd, from } => self.float_load(rd, from),
             Instruction::FloatStore { value, to } => self.float_store(value, to),
             Instruction::Atomic { operation, width, rd, base, value } => {
-                self.atomic(operation, width, rd, base, place(value));
+                self.atomic(operation, width, rd, base, self.allocation.place(value));
             }
             Instruction::Float { operation, width, rd, a, b } => self.float(operation, width, rd, [a, b]),
             Instruction::Status(update) => self.update_status(update),
             Instruction::Branch { condition, a, b, target } => {
-                self.branch(condition, place(a), place(b), target)
+                self.branch(condition, self.allocation.place(a), self.allocation.place(b), target)
             }
             Instruction::Jump { link, target } => {
                 self.set_link(link);
                 self.jump(target);
             }
             Instruction::JumpRegister { link, base, offset } => {
-                self.add_constant(RAX, place(base), offset.into());
+                self.add_constant(RAX, self.allocation.place(base), offset.into());
                 self.asm.alu(Alu::And, Double, RAX, !1);
                 self.set_link(link);
                 self.jump_to_rax();
@@ -192,14 +217,15 @@ impl<'a> Compiler<'a> {
     fn emit_cold_code(&mut self) {
         self.next_label = None;
         self.group_fallbacks = None;
-        while let Some((label, cold)) = self.cold.pop() {
+        while let Some((label, allocation, cold)) = self.cold.pop() {
+            self.allocation = allocation;
             self.asm.bind(label);
             match cold {
                 Cold::Leave(point) => {
                     self.asm.mov(Word, RCX, point.encode() as i32);
-                    self.asm.jump(self.leave);
+                    self.leave();
                 }
-                Cold::FarJump(target) => self.far_jump(target),
+                Cold::Jump(target) => self.jump(target),
                 Cold::Ungrouped(block, labels) => {
                     let (first_index, _) = labels[0];
                     self.move_to(block, first_index);
@@ -212,10 +238,22 @@ impl<'a> Compiler<'a> {
         }
     }
 
+    /// Returns to the machine with the exit point in ecx.
+    fn leave(&mut self) {
+        if let Some((_, label)) = self.leaves.iter().rfind(|(allocation, _)| *allocation == self.allocation) {
+            return self.asm.jump(*label);
+        }
+        let label = self.asm.new_label();
+        self.asm.bind(label);
+        self.leaves.push((self.allocation, label));
+        self.allocation.change_to(Allocation::DEFAULT, &mut self.asm);
+        self.asm.jump(self.leaves[0].1);
+    }
+
     /// Returns the label of code that will be emitted after the last block.
     fn defer(&mut self, cold: Cold) -> Label {
         let label = self.asm.new_label();
-        self.cold.push((label, cold));
+        self.cold.push((label, self.allocation, cold));
         label
     }
 
@@ -241,7 +279,7 @@ impl<'a> Compiler<'a> {
 
     /// Writes a value to `rd`. Overwrites rax if both are in memory.
     fn set(&mut self, rd: Register, value: impl Into<Operand>) {
-        match (place(rd), value.into()) {
+        match (self.allocation.place(rd), value.into()) {
             (Operand::Imm(_), _) => {}
             (to @ Operand::Mem(_), from @ Operand::Mem(_)) => {
                 self.asm.mov(Double, RAX, from);
@@ -270,7 +308,7 @@ impl<'a> Compiler<'a> {
 
     /// Sets `rd` to the address at `offset` from the start of the page. Preserves rax.
     fn set_code_address(&mut self, rd: Register, offset: i32) {
-        let reg = match place(rd) {
+        let reg = match self.allocation.place(rd) {
             Operand::Imm(_) => return,
             Operand::Reg(reg) => reg,
             Operand::Mem(_) => RCX,
@@ -294,7 +332,7 @@ impl<'a> Compiler<'a> {
             self.asm.single(Single::Not, Double, RCX);
         }
         // rcx gets the bits that change.
-        self.asm.alu(Alu::And, Double, RCX, source(update.mask));
+        self.asm.alu(Alu::And, Double, RCX, self.allocation.source(update.mask));
         self.asm.test(Double, RCX, !i32::from(update.enable_bits));
         self.exit_if(Cc::NOT_EQUAL);
         self.asm.alu(Alu::Xor, Double, field!(status), RCX);
@@ -344,18 +382,27 @@ impl<'a> Compiler<'a> {
 
     /// Returns the label of code that continues at offset `target` from the start of the page.
     fn label_of(&mut self, target: i32) -> Label {
-        let Some(start) = offset_in_page(target) else { return self.defer(Cold::FarJump(target)) };
-        match self.blocks.binary_search_by_key(&start, |block| block.start) {
-            Ok(block) => self.labels[block],
-            Err(_) => self.defer(Cold::Leave(ExitPoint { start, ..ExitPoint::default() })),
+        let Some(start) = offset_in_page(target) else { return self.defer(Cold::Jump(target)) };
+        match self.block_at(start) {
+            Some(block) if self.allocations[block] == self.allocation => self.labels[block],
+            Some(_) => self.defer(Cold::Jump(target)),
+            None => self.defer(Cold::Leave(ExitPoint { start, ..ExitPoint::default() })),
         }
     }
 
+    fn block_at(&self, start: u16) -> Option<usize> {
+        self.blocks.binary_search_by_key(&start, |block| block.start).ok()
+    }
+
     fn jump(&mut self, target: i32) {
-        if offset_in_page(target).is_none() {
-            return self.far_jump(target);
-        }
-        let label = self.label_of(target);
+        let Some(start) = offset_in_page(target) else { return self.far_jump(target) };
+        let label = match self.block_at(start) {
+            Some(block) => {
+                self.allocation.change_to(self.allocations[block], &mut self.asm);
+                self.labels[block]
+            }
+            None => self.label_of(target),
+        };
         if Some(label) != self.next_label {
             self.asm.jump(label);
         }
@@ -369,6 +416,7 @@ impl<'a> Compiler<'a> {
     /// Continues at the even virtual address in rax. Finds its page in the TLB, and then its block in the table of
     /// entry points. Every jump has its own copy of this code, so that the host predicts each one separately.
     fn jump_to_rax(&mut self) {
+        self.allocation.change_to(Allocation::DEFAULT, &mut self.asm);
         self.asm.mov(Word, RCX, RAX);
         self.tlb_slot();
         self.asm.alu(Alu::Add, Double, RCX, field!(fetch_tlb));

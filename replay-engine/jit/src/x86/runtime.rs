@@ -22,11 +22,13 @@ pub(crate) struct Runtime {
     pub(super) has_fma: bool,
     pub(super) has_pclmulqdq: bool,
     pub(crate) instrumentation: Instrumentation,
+    /// The size of RAM, if the code uses [`Addressing::Flat`](crate::Addressing::Flat).
+    pub(crate) flat_bytes: Option<i32>,
 }
 
 impl Runtime {
     /// Returns the runtime, and the code that must be placed at the start of the code buffer.
-    pub(crate) fn new(instrumentation: Instrumentation) -> (Runtime, Vec<u8>) {
+    pub(crate) fn new(instrumentation: Instrumentation, flat_bytes: Option<i32>) -> (Runtime, Vec<u8>) {
         let mut asm = Assembler::new(LEAVE_TO_ADDRESS);
         let epilogue = asm.new_label();
         asm.mov(Word, RCX, 0);
@@ -47,7 +49,10 @@ impl Runtime {
         }
         emit_prologue(&mut asm);
         let [counts_bits, has_fma, has_pclmulqdq] = detect_features();
-        (Runtime { enter, leave, counts_bits, has_fma, has_pclmulqdq, instrumentation }, asm.finish())
+        (
+            Runtime { enter, leave, counts_bits, has_fma, has_pclmulqdq, instrumentation, flat_bytes },
+            asm.finish(),
+        )
     }
 
     /// Runs native code from the offset `entry_point` until it returns.
@@ -79,7 +84,7 @@ fn emit_prologue(asm: &mut Assembler) {
     asm.mov(Double, RAX, frame.at(offset_of!(Frame, exit_pc) as i32));
     asm.mov(Double, GUEST_REGISTERS, frame.at(offset_of!(Frame, x) as i32));
     asm.alu(Alu::Add, Double, GUEST_REGISTERS, GUEST_REGISTERS_BIAS);
-    asm.mov(Double, TLB, frame.at(offset_of!(Frame, load_tlb) as i32));
+    asm.mov(Double, MEMORY, frame.at(offset_of!(Frame, memory) as i32));
     asm.mov(Double, BUDGET, frame.at(offset_of!(Frame, budget) as i32));
     asm.mov(Double, RCX, entry_point);
     MAPPED.into_iter().for_each(|(number, reg)| asm.mov(Double, reg, in_memory(number)));

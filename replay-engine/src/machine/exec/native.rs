@@ -8,7 +8,7 @@ use super::lower::lower_block;
 use super::page::SLOTS;
 use crate::machine::isa::op::Op;
 use crate::machine::ram::PAGE;
-use heddle_jit::{Instrumentation, Jit};
+use heddle_jit::{Addressing, Instrumentation, Jit};
 use std::collections::BTreeSet;
 
 /// The capacity for native code. When it is used up, all native code is discarded.
@@ -43,6 +43,8 @@ pub(in crate::machine) struct NativeCode {
     execution: Execution,
     ram_bytes: usize,
     instrumentation: Instrumentation,
+    /// Set for good once native code has needed the TLB for loads. A guest that only runs in machine mode never does.
+    is_translated: bool,
     /// Created when the first page is compiled.
     jit: Option<Box<Jit>>,
     /// For each slot of the code cache's block tables, the number of times that the block was interpreted, up to
@@ -106,6 +108,15 @@ impl NativeCode {
     pub(in crate::machine) fn instrument(&mut self, instrumentation: Instrumentation) {
         if self.instrumentation != instrumentation {
             self.instrumentation = instrumentation;
+            self.clear();
+        }
+    }
+
+    /// Makes all later native code look up every access in the TLB.
+    #[inline(always)]
+    pub(in crate::machine) fn require_tlb(&mut self) {
+        if !self.is_translated {
+            self.is_translated = true;
             self.clear();
         }
     }
@@ -177,9 +188,10 @@ impl NativeCode {
             Execution::EagerJit { code_bytes } => code_bytes,
             _ => CODE_BYTES,
         };
+        let addressing = if self.is_translated { Addressing::Translated } else { Addressing::Flat };
         let jit = match self.jit.take() {
             Some(jit) => jit,
-            None => Box::new(Jit::new(self.ram_bytes, code_bytes, self.instrumentation.clone())?),
+            None => Box::new(Jit::new(self.ram_bytes, code_bytes, self.instrumentation.clone(), addressing)?),
         };
         Ok(self.jit.insert(jit))
     }
@@ -188,6 +200,6 @@ impl NativeCode {
 impl Execution {
     /// Checks that the JIT can run on this host. If it cannot, machines use the interpreter.
     pub fn check_jit() -> Result<(), heddle_jit::Error> {
-        Jit::new(PAGE, CODE_BYTES, Instrumentation::default()).map(drop)
+        Jit::new(PAGE, CODE_BYTES, Instrumentation::default(), Addressing::Translated).map(drop)
     }
 }

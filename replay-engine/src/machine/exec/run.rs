@@ -19,6 +19,7 @@ use crate::machine::isa::decode::decode;
 use crate::machine::isa::op::Op;
 use crate::machine::observe::{BlockExit, ExecutedBlock};
 use crate::machine::{Exit, HostInterface, Machine, RAM_BASE};
+use heddle_jit::{Access, MmuIndex};
 
 /// The number of instructions between polls for a stop request from the host. Executing them takes a fraction
 /// of a millisecond. One poll takes as long as a few hundred instructions, because the polling code is not in
@@ -279,6 +280,9 @@ impl Machine {
         // A jump to another page updates `Hart::fetch_page` early, so at least one more instruction must run before
         // the run can end.
         let budget = at.budget.saturating_sub(at.check_at + 1);
+        if self.exec.fast_tlb.mmu_index(Access::Load) != MmuIndex::Bare {
+            cache.native.require_tlb();
+        }
         if !cache.prepare_native(at.pc, length as u32) || length > budget {
             return Some(0);
         }

@@ -247,7 +247,7 @@ impl Program {
                 s_type(0, value, pointer, 0b001, STORE),
             ]
         };
-        match self.random.below(12) {
+        match self.random.below(16) {
             // Change the constant of the very next instruction.
             0 => assemble([toggle(at + 22, 0x10), vec![i_type(2, 11, 0, 11, OP_IMM)]].concat()),
             // Change the constant in a function.
@@ -270,8 +270,29 @@ impl Program {
                 [address(pointer, distance(at, 20 * PAGE)), [s_type(0, 0, pointer, 3, STORE), PAUSE]]
                     .concat(),
             ),
+            // Load from around the start or the end of RAM.
+            8 | 9 => {
+                let shift = self.random.one_of(&[0, 64, -64_i32 as u32]);
+                let edge = distance(at, self.random.one_of(&[0, PAGES * PAGE])).wrapping_add(shift);
+                let mut words = address(pointer, edge).to_vec();
+                for _ in 0..1 + self.random.below(3) {
+                    let offset = self.random.below(16).wrapping_sub(10).wrapping_sub(shift);
+                    words.push(i_type(offset, pointer, self.random.below(4), value, LOAD));
+                }
+                assemble(words)
+            }
+            // Run two loops once each. They follow the previous loop directly, and use other registers.
+            10 | 11 => (0..2).flat_map(|_| self.finished_loop()).collect(),
             _ => (0..4).flat_map(|_| self.random.straight()).collect(),
         }
+    }
+
+    /// Returns a loop whose counter is already zero.
+    fn finished_loop(&mut self) -> Vec<u16> {
+        let mut body = self.forward_branch();
+        body.extend(self.straight(8));
+        body.extend(halves(b_type(back_over(&body), COUNTERS[0], 0, 0b100)));
+        body
     }
 
     /// Returns up to `most` snippets without jumps, which rarely trap.

@@ -94,7 +94,7 @@ impl Compiler<'_> {
                 return self.set_bits(rd, size);
             }
             FromBits => {
-                self.asm.mov(Double, RAX, place(a));
+                self.asm.mov(Double, RAX, self.allocation.place(a));
                 return self.set_bits(rd, size);
             }
             ToBits => return self.set_extended(rd, size, true, slot(a).into()),
@@ -202,7 +202,7 @@ impl Compiler<'_> {
 
     /// Converts the integer register `a`, and puts the result into xmm0.
     fn convert_integer(&mut self, size: Size, a: Register, integer: Width, is_signed: bool) {
-        let value = self.in_register(place(a), RAX);
+        let value = self.in_register(self.allocation.place(a), RAX);
         self.asm.extend(integer.into(), is_signed, RAX, value);
         if integer == Width::Double && !is_signed {
             self.asm.test(Double, RAX, RAX);

@@ -11,7 +11,7 @@ impl Compiler<'_> {
         let size = Size::from(width);
         let (a, b) = match operation {
             Binary::Add | Binary::And | Binary::Or | Binary::Xor | Binary::Mul
-                if b == place(rd) || a == Operand::Imm(0) =>
+                if b == self.allocation.place(rd) || a == Operand::Imm(0) =>
             {
                 (b, a)
             }
@@ -30,14 +30,14 @@ impl Compiler<'_> {
             (Some(Alu::Add), Operand::Imm(_), Operand::Imm(0)) => return self.set(rd, a),
             (Some(Alu::Add), _, Operand::Imm(0)) => return self.set_extended(rd, size, true, a),
             (Some(alu), Operand::Mem(_), Operand::Reg(_) | Operand::Imm(_))
-                if a == place(rd) && size == Double =>
+                if a == self.allocation.place(rd) && size == Double =>
             {
                 return self.asm.alu(alu, size, a, b);
             }
             _ => {}
         }
         // The result must not overwrite `b` before `b` has been read.
-        let to = if b == place(rd) { RAX } else { result_register(rd) };
+        let to = if b == self.allocation.place(rd) { RAX } else { self.allocation.result_register(rd) };
         let result = self.compute(operation, size, to, a, b);
         // A logical shift to the right clears the sign bit, so the result needs no sign extension.
         let is_positive = operation == Binary::ShiftRight && matches!(b, Operand::Imm(1..32));
@@ -102,7 +102,7 @@ impl Compiler<'_> {
     }
 
     pub(super) fn unary(&mut self, operation: Unary, rd: Register, a: Operand) {
-        let to = result_register(rd);
+        let to = self.allocation.result_register(rd);
         let a = self.without_constant(a);
         match operation {
             Unary::SignExtend(size) => self.asm.extend(size, true, to, a),
@@ -132,7 +132,7 @@ impl Compiler<'_> {
     }
 
     pub(super) fn shift_add(&mut self, rd: Register, a: Operand, a_width: Width, shift: u8, b: Operand) {
-        let to = result_register(rd);
+        let to = self.allocation.result_register(rd);
         if b == Operand::Imm(0) {
             self.asm.mov(a_width.into(), to, a);
             self.asm.shift(Shift::Shl, Double, to, Some(shift));
@@ -159,8 +159,8 @@ impl Compiler<'_> {
         if size == Double {
             return self.set(rd, value);
         }
-        self.asm.extend(size, is_signed, result_register(rd), value);
-        self.set(rd, result_register(rd));
+        self.asm.extend(size, is_signed, self.allocation.result_register(rd), value);
+        self.set(rd, self.allocation.result_register(rd));
     }
 
     /// Returns an operand with the same value that is not a constant. May overwrite rcx.

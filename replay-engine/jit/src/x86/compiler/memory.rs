@@ -1,7 +1,7 @@
 //! Compiles loads, stores and atomic operations.
 //!
 //! Every address in guest RAM that native code uses comes from [`Compiler::look_up`], which checks that all accessed
-//! bytes lie in a page that the TLB holds.
+//! bytes lie in a page that the TLB holds, or for a load from a flat address that they lie in RAM.
 
 use super::{Cold, Compiler};
 use crate::frame::NO_RESERVATION;
@@ -11,7 +11,7 @@ use crate::ir::{Atomic, Location, Register, Size, Width};
 use crate::tlb::{Entry, TABLE_BYTES, WATCHED};
 use crate::x86::assembler::{Alu, Cc, Label, Mem, Operand, Reg, Shift};
 use crate::x86::registers::*;
-use crate::{Access, PAGE, TLB_ENTRIES};
+use crate::{Access, PAGE, RAM_BASE, TLB_ENTRIES};
 use std::mem::offset_of;
 use std::ops::Range;
 
@@ -26,7 +26,7 @@ pub(super) struct WatchedPage {
 impl Compiler<'_> {
     pub(super) fn load(&mut self, rd: Register, from: Location, is_signed: bool) {
         let address = self.address(from, Access::Load);
-        let result = result_register(rd);
+        let result = self.allocation.result_register(rd);
         self.asm.extend(from.size, is_signed, result, address);
         self.set(rd, result);
     }
@@ -51,7 +51,7 @@ impl Compiler<'_> {
     ) {
         let size = Size::from(width);
         let access = if operation == Atomic::LoadReserved { Access::Load } else { Access::Store };
-        let pointer = self.in_register(place(base), RAX);
+        let pointer = self.in_register(self.allocation.place(base), RAX);
         self.asm.test(Word, pointer, size as i32 - 1);
         self.exit_if(Cc::NOT_EQUAL);
         let address = self.single_address(Location { base, offset: 0, size }, access);
@@ -108,7 +108,7 @@ impl Compiler<'_> {
                     bytes.start <= start && start + at.size as i32 <= bytes.end,
                     "{at:?} is not in {group:?}"
                 );
-                host_address(RDX, at)
+                self.host_address(RDX, at)
             }
             _ => self.single_address(at, access),
         }
@@ -130,13 +130,16 @@ impl Compiler<'_> {
     fn single_address(&mut self, at: Location, access: Access) -> Mem {
         let exit = self.exit_label();
         self.look_up(&Group::single(at, access), RAX, exit);
-        host_address(RAX, at)
+        self.host_address(RAX, at)
     }
 
     /// Jumps to `miss` unless all bytes of `group` lie in one page that the TLB holds. Otherwise sets `result` to the
-    /// value that [`host_address`] expects. Overwrites rax and rcx.
+    /// value that [`Compiler::host_address`] expects. Overwrites rax and rcx.
     fn look_up(&mut self, group: &Group, result: Reg, miss: Label) {
-        let base = self.in_register(place(group.base), RAX);
+        if let Some(ram_bytes) = self.runtime.flat_bytes {
+            return self.look_up_flat(group, result, ram_bytes, miss);
+        }
+        let base = self.in_register(self.allocation.place(group.base), RAX);
         self.asm.lea(Word, RCX, base.at(group.bytes.start));
         self.tlb_slot();
         // The first byte selects the entry and the last byte must match its tag, so both are in the same page.
@@ -153,9 +156,46 @@ impl Compiler<'_> {
             self.asm.jump_if(Cc::NOT_EQUAL, miss);
         }
         self.asm.mov(Double, result, entry_field(group.access, offset_of!(Entry, addend)));
-        if let base @ Operand::Mem(_) = place(group.base) {
+        if let base @ Operand::Mem(_) = self.allocation.place(group.base) {
             self.asm.alu(Alu::Add, Double, result, base);
         }
+    }
+
+    /// Does the work of [`Compiler::look_up`] without loading an addend, so that the access need not wait for the check.
+    fn look_up_flat(&mut self, group: &Group, result: Reg, ram_bytes: i32, miss: Label) {
+        const _: () = assert!(RAM_BASE == i32::MIN.unsigned_abs() as u64);
+        let place = self.allocation.place(group.base);
+        let Range { start, end } = group.bytes;
+        let base = self.in_register(place, result);
+        if group.access == Access::Load {
+            self.asm.lea(Double, RCX, base.at(i32::MIN + start.max(0)));
+            if start < 0 {
+                self.asm.alu(Alu::Add, Double, RCX, start);
+            }
+            self.asm.alu(Alu::Cmp, Double, RCX, ram_bytes - (end - start));
+            return self.asm.jump_if(Cc::ABOVE, miss);
+        }
+        self.asm.lea(Word, RCX, base.at(start));
+        self.tlb_slot();
+        self.asm.alu(Alu::Add, Double, RCX, field!(load_tlb));
+        self.asm.lea(Double, RAX, base.at(end - 1));
+        self.asm.alu(Alu::And, Double, RAX, -(PAGE as i32));
+        self.asm.alu(Alu::Cmp, Double, RAX, RCX.at(table_offset(Access::Store, offset_of!(Entry, tag))));
+        self.asm.jump_if(Cc::NOT_EQUAL, miss);
+        if result == RAX {
+            self.in_register(place, RAX);
+        }
+    }
+
+    /// Returns the operand for an access after its lookup. `result` already includes a base register that is in memory.
+    fn host_address(&self, result: Reg, at: Location) -> Mem {
+        let address = match (self.allocation.place(at.base), self.runtime.flat_bytes) {
+            (Operand::Reg(base), Some(_)) => MEMORY.indexed(base, 0),
+            (_, Some(_)) => MEMORY.indexed(result, 0),
+            (Operand::Reg(base), None) => result.indexed(base, 0),
+            (_, None) => result.at(0),
+        };
+        address.plus(at.offset.into())
     }
 
     /// Continues a failed lookup. It succeeds if the TLB holds the page as a watched one, and the group avoids the
@@ -165,7 +205,7 @@ impl Compiler<'_> {
         self.asm.alu(Alu::Or, Double, RAX, WATCHED as i32);
         self.asm.alu(Alu::Cmp, Double, RAX, entry_field(group.access, offset_of!(Entry, tag)));
         self.asm.jump_if(Cc::NOT_EQUAL, miss);
-        self.add_constant(RAX, place(group.base), group.bytes.start);
+        self.add_constant(RAX, self.allocation.place(group.base), group.bytes.start);
         self.asm.alu(Alu::And, Word, RAX, PAGE as i32 - 1);
         // The group overlaps the watched offsets if it starts in `lowest..watched_offsets.end`.
         let lowest = i32::from(watched_offsets.start) - (group.bytes.end - group.bytes.start - 1);
@@ -184,13 +224,10 @@ impl Compiler<'_> {
 
 /// Returns a field of the TLB entry whose offset is in rcx.
 fn entry_field(access: Access, field: usize) -> Mem {
-    TLB.indexed(RCX, 0).plus((access as usize * TABLE_BYTES + field) as i32)
+    MEMORY.indexed(RCX, 0).plus(table_offset(access, field))
 }
 
-/// Returns the operand for an access after its lookup. `result` already includes a base register that is in memory.
-fn host_address(result: Reg, at: Location) -> Mem {
-    match place(at.base) {
-        Operand::Reg(base) => result.indexed(base, 0).plus(at.offset.into()),
-        _ => result.at(at.offset.into()),
-    }
+/// Returns the distance from an entry for loads to a field of the corresponding entry for `access`.
+fn table_offset(access: Access, field: usize) -> i32 {
+    (access as usize * TABLE_BYTES + field) as i32
 }

@@ -3,23 +3,16 @@
 use super::Compiler;
 use crate::WORD;
 use crate::ir::Size::Double;
-use crate::ir::{Float, Instruction, Register, Size, StatusUpdate};
+use crate::ir::{Destination, Instruction, Register, Size};
 use crate::register_hash::tag;
 use crate::x86::assembler::{Alu, Cc, Mem, Shift};
 use crate::x86::registers::*;
-
-/// A register that an instruction overwrites.
-#[derive(Clone, Copy)]
-enum Destination {
-    Integer(Register),
-    Float(Register),
-}
 
 impl Compiler<'_> {
     /// Emits an instruction, and adds the old value of its destination to the hash. A jump or branch also adds the
     /// address that follows it.
     pub(super) fn emit_hashed(&mut self, instruction: Instruction) {
-        let destination = destination(instruction);
+        let destination = instruction.destination();
         let register = destination.map(|destination| self.load_old_value(destination));
         if instruction.is_jump() {
             register.into_iter().for_each(|register| self.hash_loaded_value(register));
@@ -36,7 +29,7 @@ impl Compiler<'_> {
 
     fn load_old_value(&mut self, destination: Destination) -> Register {
         let (register, value) = match destination {
-            Destination::Integer(register) => (register, place(register)),
+            Destination::Integer(register) => (register, self.allocation.place(register)),
             Destination::Float(register) => {
                 self.asm.mov(Double, RCX, field!(f));
                 (register, RCX.at(8 * i32::from(register.number())).into())
@@ -77,22 +70,4 @@ impl Compiler<'_> {
             self.asm.mov(Size::Byte, RCX.at(0), -1);
         }
     }
-}
-
-fn destination(instruction: Instruction) -> Option<Destination> {
-    use Instruction::*;
-    let rd = match instruction {
-        Float { operation, rd, .. } if writes_integer(operation) => rd,
-        Float { rd, .. } | FloatLoad { rd, .. } => return Some(Destination::Float(rd)),
-        Binary { rd, .. } | Unary { rd, .. } | ShiftAdd { rd, .. } | CodeAddress { rd, .. } => rd,
-        Load { rd, .. } | Atomic { rd, .. } | Status(StatusUpdate { rd, .. }) => rd,
-        Jump { link, .. } | JumpRegister { link, .. } => link,
-        Nop | Store { .. } | FloatStore { .. } | Branch { .. } | Interpret => return None,
-    };
-    (rd != Register::ZERO).then_some(Destination::Integer(rd))
-}
-
-fn writes_integer(operation: Float) -> bool {
-    use Float::*;
-    matches!(operation, ToBits | ToInteger { .. } | Equal | Less | LessEqual)
 }
