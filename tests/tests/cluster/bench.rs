@@ -128,6 +128,21 @@ fn machine_benchmark_compares_programs_with_qemu() {
 }
 
 #[test]
+fn machine_benchmark_checks_the_builds_for_the_host() {
+    let Some(assembler) = Assembler::new() else { return };
+    let file = assembler.elf("exits.elf", RAM, EXIT);
+    let bench = |native: &[&str]| {
+        let mut bench = Command::new(program());
+        bench.args(["bench", "machine", "-o", "json", "--runs", "1", "--guest"]).arg(&file);
+        run(bench.arg("--native").args(native), b"")
+    };
+    assert!(bench(&["/bin/true", "/bin/true"]).expect(2).err.contains("one program for each"));
+    assert!(bench(&["/bin/false"]).expect(1).err.contains("cannot run /bin/false"));
+    let measured = bench(&["/bin/true"]).expect(0).json();
+    assert_eq!(measured["rows"].as_array().unwrap().last().unwrap()["peer"], "the host's build");
+}
+
+#[test]
 fn machine_benchmark_rejects_programs_that_do_not_succeed() {
     let Some(assembler) = Assembler::new() else { return };
     std::fs::write(assembler.file("text.elf"), "text").unwrap();

@@ -1,14 +1,16 @@
-//! Compares the CPU time of the user's bare-metal programs on the built-in machine and on QEMU.
+//! Compares the CPU time of the user's bare-metal programs on the built-in machine, on QEMU and on the host.
 
 use super::peer::{self, Launch};
 use super::program::Program;
 use super::{NO_QEMU, NO_TARGET};
 use crate::Rows;
-use crate::cost::median;
+use crate::cost::{median, timed};
 use crate::peers::installed;
 use anyhow::{Context, Result};
 use heddle_cli::args::BenchMachine;
+use heddle_cli::exit::{USAGE, coded};
 use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// A round repeats a short program for this long. Linux reports the CPU time of a child process in steps of
@@ -45,6 +47,9 @@ pub struct Checked {
 
 /// Loads all files and then runs each one once, so that a mistake is reported before the measurements start.
 pub fn check(files: &[&Path], command: &BenchMachine) -> Result<Vec<Checked>> {
+    if !command.native.is_empty() && command.native.len() != files.len() {
+        return Err(coded(USAGE, "--native needs one program for each ELF file in --guest"));
+    }
     let programs: Vec<Program> =
         files.iter().map(|file| Program::load(file, command.memory)).collect::<Result<_>>()?;
     let mut checked = vec![];
@@ -86,6 +91,11 @@ pub fn compare(rows: &mut Rows, programs: &[Checked], command: &BenchMachine, di
         let all = checked.instructions as f64 / 1e6;
         rows.row(&name, native, "all instructions", all, "million", NO_TARGET);
     }
+    for (checked, native) in programs.iter().zip(&command.native) {
+        let pairs = (0..command.runs).map(|_| measure_native(&checked.program, native));
+        let name = format!("{}, CPU", checked.program.name);
+        rows.pairs(&name, &pairs.collect::<Result<Pairs>>()?, "the host's build", "CPU s", NO_TARGET);
+    }
     if programs.len() > 1 {
         for (baseline, measured) in BASELINES.iter().zip(&measured) {
             add_mean(rows, baseline, measured);
@@ -125,6 +135,25 @@ fn measure(checked: &Checked, command: &BenchMachine, dir: &Path) -> Result<[Pai
         }
     }
     Ok(pairs)
+}
+
+/// Runs a program alternately with its build for the host, for one round. Returns the mean CPU seconds of both.
+fn measure_native(program: &Program, native: &Path) -> Result<(f64, f64)> {
+    // A bare name would be looked up in `PATH`.
+    let path = Path::new(".").join(native);
+    let mut ours = 0.0;
+    let mut theirs = 0.0;
+    let mut count = 0.0;
+    let started_at = Instant::now();
+    while started_at.elapsed() < ROUND_MIN {
+        ours += program.run(|_| {})?.cpu;
+        theirs += timed(&mut Command::new(&path))
+            .with_context(|| format!("cannot run {}", native.display()))?
+            .0
+            .cpu;
+        count += 1.0;
+    }
+    Ok((ours / count, theirs / count))
 }
 
 /// Adds a row with the geometric means of the values in the programs' rows.
