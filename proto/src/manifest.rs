@@ -209,6 +209,12 @@ impl Manifest {
         self.beginning(snapshots).map_or(0, |first| first.icount)
     }
 
+    /// Returns whether queries can use the first snapshots of an index job before it has ended. That needs QEMU, whose
+    /// snapshots appear one by one, and a final snapshot, because a kernel's symbols come from the last one.
+    pub fn is_searchable_while_indexed(&self, row: &crate::v1::RecordingRow) -> bool {
+        self.qemu().is_some() && row.snapshots.iter().any(|snapshot| snapshot.icount == row.committed_icount)
+    }
+
     /// Returns the machine configuration and the instruction counts at which its state is checked, or `None`
     /// for a QEMU recording.
     pub fn builtin(&self) -> Option<(&MachineSpec, &Positions)> {

@@ -9,12 +9,13 @@ use crate::output::progress::Progress;
 use crate::output::{self, grouped, plain};
 use crate::work::local_replay;
 use anyhow::{Context, Result};
-use heddle_coordinator_client::JobSpec;
 use heddle_coordinator_client::answers::Answers;
+use heddle_coordinator_client::{Follower, JobSpec, Request, submit};
 use heddle_link::channel::connect;
 use heddle_proto::query::profile::Profile;
 use heddle_proto::query::{SymbolFile, split_line};
 use heddle_proto::question::{Answer, Query, Question, Search, Subject};
+use heddle_proto::wire::{JobState, TaskState};
 use heddle_proto::{RecordingId, v1};
 use std::collections::HashSet;
 use tonic::{Code, Status};
@@ -64,13 +65,34 @@ impl Notes {
     }
 }
 
+/// An index job that runs beside the query that has started it.
+#[must_use]
+pub struct Indexing {
+    job: Follower,
+    name: String,
+}
+
+impl Indexing {
+    /// Waits for the job if the cluster stops with this command.
+    pub async fn finish(self, cluster: &Cluster) {
+        if cluster.is_embedded()
+            && let Err(error) = self.job.finish(|_| {}).await
+        {
+            report_index_failure(&self.name, &error.into());
+        }
+    }
+}
+
 /// Adds snapshots to a long recording that cannot be split into spans. A failure only makes queries slower.
+///
+/// A query that `is_forward` can replay each span as soon as it exists, so the job is then returned once it is running.
 pub async fn index_on_first_use(
     cluster: &Cluster,
     recording: &Recording,
     spans: Option<u32>,
+    is_forward: bool,
     format: Format,
-) {
+) -> Option<Indexing> {
     let Recording { row, manifest } = recording;
     let first = manifest.first_icount(&row.snapshots);
     let length = row.committed_icount.saturating_sub(first);
@@ -78,16 +100,38 @@ pub async fn index_on_first_use(
     let middle = first + length / 16..row.committed_icount - length / 16;
     let can_be_split = row.snapshots.iter().any(|snapshot| middle.contains(&snapshot.icount));
     if spans == Some(1) || is_unsavable(recording) || length < INDEXED_INSTRUCTIONS_MIN || can_be_split {
-        return;
+        return None;
     }
     let name = plain(&manifest.name);
     output::eprint_line(format_args!(
         "heddle: adding snapshots to {name}, so that queries can replay it in parallel"
     ));
     let work = user_work(JobSpec::Index { snapshots: SNAPSHOTS }, &Scheduling::default());
-    if let Err(error) = cluster.run_job(work.for_recording(recording, None), None, format).await {
-        output::eprint_line(format_args!("heddle: cannot add snapshots to {name}: {error:#}"));
+    let request = work.for_recording(recording, None);
+    let started = match is_forward && spans.is_none() && manifest.is_searchable_while_indexed(row) {
+        true => start_job(cluster, request).await,
+        false => cluster.run_job(request, None, format).await.map(|_| None),
+    };
+    let job = started.inspect_err(|error| report_index_failure(&name, error)).ok()??;
+    Some(Indexing { job, name: name.to_string() })
+}
+
+/// Submits a job, and waits until a node runs it. Returns `None` if it has already succeeded.
+async fn start_job(cluster: &Cluster, request: Request) -> Result<Option<Follower>> {
+    let mut job = submit(&cluster.coordinator, request).await?;
+    while let Some(update) = job.next().await? {
+        if update.running.iter().flat_map(|row| &row.tasks).any(|task| task.state == TaskState::Leased) {
+            return Ok(Some(job));
+        }
+        if let Some(failed) = update.ended.iter().find(|row| row.state == JobState::Failed) {
+            return Err(heddle_coordinator_client::Error::from_failed_job(failed).into());
+        }
     }
+    Ok(None)
+}
+
+fn report_index_failure(name: &str, error: &anyhow::Error) {
+    output::eprint_line(format_args!("heddle: cannot add snapshots to {name}: {error:#}"));
 }
 
 /// Profiles a range of a recording on the cluster.

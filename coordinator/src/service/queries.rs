@@ -5,6 +5,7 @@
 
 mod cache_hints;
 mod console_index;
+mod indexing;
 mod node_slots;
 mod ordered;
 mod spans;
@@ -26,9 +27,10 @@ use heddle_proto::question::{self, Query, Question, Search, Subject, search_cons
 use heddle_proto::v1::queries_server::Queries as Service;
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
+use indexing::Indexing;
 use node_slots::NodeSlots;
 use ordered::Task;
-use spans::RecordingQuery;
+use spans::{RecordingQuery, needs_one_span};
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -50,6 +52,15 @@ struct Asked {
 }
 
 impl Asked {
+    /// Returns whether the question is answered span by span, from the first to the last.
+    fn wants_spans_in_order(&self, target: &v1::QueryTarget) -> bool {
+        let question = &self.query.question;
+        let is_forward =
+            question.search().is_some_and(|search| !search.is_backward && !needs_one_span(search));
+        let is_empty = target.before_icount.is_some_and(|before| before <= target.from_icount);
+        !is_empty && !question.reads_console() && (is_forward || question.has_profile())
+    }
+
     fn validate(&self) -> Result<(), Status> {
         // A reader may read a console, because that role may also download the recording.
         if !self.query.question.reads_console() && !self.caller.has(Role::Replayer) {
@@ -152,7 +163,7 @@ impl Queries {
             let task = Task::spawn(async move { queries.answer(asked, id, target, sender).await });
             std::future::ready((id, answers, task))
         };
-        let mut recordings = ordered::prefetch(targets, ahead, start);
+        let mut recordings = ordered::prefetch(tokio_stream::iter(targets), ahead, start);
         while let Some((id, mut answers, task)) = recordings.next().await {
             while let Some(answer) = answers.recv().await {
                 send(replies, id, &answer).await?;
@@ -203,6 +214,8 @@ impl Queries {
         let adds_to_index = asked.query.question.reads_console();
         Arc::new(RecordingQuery {
             is_serial: is_serial(&self.store, &row, &manifest).await?,
+            indexing: Indexing::find(&self.jobs, &self.store, &row, &manifest)
+                .filter(|_| asked.spans == 0 && asked.wants_spans_in_order(&target)),
             jobs: self.jobs.clone(),
             node_slots: self.slots.clone(),
             hints: self.hints.clone(),

@@ -63,6 +63,9 @@ pub trait Replayer: Send + Sync {
     /// Reads the first block of one of the recording's files.
     async fn file_start(&self, image: &Image) -> Result<Bytes>;
 
+    /// Returns the recording's row with the snapshots that a running index job has added since the task started.
+    async fn current_row(&self) -> Result<v1::RecordingRow>;
+
     /// Opens the recording's log.
     async fn log(&self) -> Result<Box<dyn EventLog>>;
 

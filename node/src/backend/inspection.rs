@@ -131,6 +131,14 @@ impl Replayer for StoredReplayer {
         self.recording.context.blocks.reading(self.recording.manifest.id).image_start(image).await
     }
 
+    async fn current_row(&self) -> Result<v1::RecordingRow> {
+        let Recording { context, manifest, row, .. } = &self.recording;
+        match manifest.is_searchable_while_indexed(row) {
+            true => Ok(context.store.get(manifest.id).await?),
+            false => Ok(row.clone()),
+        }
+    }
+
     async fn log(&self) -> Result<Box<dyn EventLog>> {
         Ok(Box::new(StoredLog(
             LogReader::open(&self.recording.context.store, self.recording.manifest.id).await?,

@@ -1,6 +1,7 @@
 //! Tests queries, profiles, symbols and users' plugins on QEMU recordings.
 
 mod bare_metal;
+mod first_use;
 mod linux;
 mod plugins;
 mod programs;
@@ -33,7 +34,11 @@ impl Workspace {
     }
 
     fn build_guest(&self, is_faulty: bool) {
-        std::fs::write(self.dir.path().join("guest.c"), GUEST_SOURCE).unwrap();
+        self.build_source(GUEST_SOURCE, is_faulty);
+    }
+
+    fn build_source(&self, source: &str, is_faulty: bool) {
+        std::fs::write(self.dir.path().join("guest.c"), source).unwrap();
         self.tool(&format!(
             "cc -m32 -g -O0 -ffreestanding -fno-pic -fno-stack-protector -fcf-protection=none \
              -fno-toplevel-reorder -DIS_FAULTY={} -c guest.c -o guest.o",

@@ -53,10 +53,13 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
     };
     let symbol_files = store_symbol_files(cluster, &command.symbols, &recordings).await?;
     let is_selection = command.selector.is_some();
+    let mut indexing = None;
     // The recordings of a selection are replayed in parallel anyway.
     if !is_selection && !matches!(search.subject, Subject::Console(_)) {
         check_names(cluster, &recordings[0], &search, &symbol_files).await?;
-        queries::index_on_first_use(cluster, &recordings[0], command.spans, format).await;
+        let is_forward = !search.is_backward;
+        indexing =
+            queries::index_on_first_use(cluster, &recordings[0], command.spans, is_forward, format).await;
     }
     let mut failures = Failures { continues: is_selection, count: 0, exit_code: OK };
     let mut targets = vec![];
@@ -156,6 +159,9 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
             }
             _ => {}
         }
+    }
+    if let Some(indexing) = indexing {
+        indexing.finish(cluster).await;
     }
     match (failures.count, count) {
         (0, 0) => Err(coded(NOTHING, no_hits + hint)),

@@ -2,6 +2,7 @@
 
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
+use tokio_stream::{Stream, StreamExt};
 use tonic::Status;
 
 /// A task that is aborted when this handle is dropped.
@@ -37,13 +38,14 @@ impl<T> Prefetched<T> {
 
 /// Calls `start` for one item after another, at most `ahead` items ahead of the consumer.
 pub(super) fn prefetch<I: Send + 'static, T: Send + 'static, F: Future<Output = T> + Send>(
-    items: Vec<I>,
+    items: impl Stream<Item = I> + Send + 'static,
     ahead: usize,
     start: impl Fn(I) -> F + Send + 'static,
 ) -> Prefetched<T> {
     let (sender, results) = mpsc::channel(ahead.max(1));
     let producer = Task::spawn(async move {
-        for item in items {
+        tokio::pin!(items);
+        while let Some(item) = items.next().await {
             let Ok(place) = sender.reserve().await else { return };
             let started = start(item);
             place.send(started.await);

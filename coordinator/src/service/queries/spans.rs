@@ -1,6 +1,7 @@
 //! Runs a query on the spans of one recording, and joins their answers.
 
 use super::cache_hints::CacheHints;
+use super::indexing::Indexing;
 use super::node_slots::{NodeSlots, Slot};
 use super::ordered::{self, Task};
 use super::{Asked, client_gone, interpret};
@@ -19,6 +20,7 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio_stream::Stream;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
@@ -48,6 +50,8 @@ pub(super) struct RecordingQuery {
     pub(super) manifest: Manifest,
     /// Whether the recording's snapshots are known not to replay.
     pub(super) is_serial: bool,
+    /// The job whose snapshots the query waits for.
+    pub(super) indexing: Option<Indexing>,
 }
 
 /// The first answer for a span, and the stream of the others. The node has finished its replay.
@@ -67,25 +71,34 @@ fn merged(spans: &[Span]) -> Vec<Span> {
     first.zip(last).map(join).into_iter().collect()
 }
 
+/// Returns whether a search is cheapest in one span. Some process always waits in a system call, so each span would replay
+/// most of the later ones.
+pub(super) fn needs_one_span(search: &Search) -> bool {
+    matches!(search.subject, Subject::Syscalls(_))
+        && search.values.as_ref().is_some_and(|values| values.may_need_results())
+        && search.limit.is_none()
+}
+
 impl RecordingQuery {
     /// Sends the answers for the recording.
     pub(super) async fn run(self: Arc<Self>, answers: &mpsc::Sender<Answer>) -> Result<(), Status> {
-        let spans = self.plan();
+        let spans = self.plan(&self.row);
         // Saving a snapshot can change a device, so a profile does not rely on the digest of one.
         let serial = match self.question().has_profile() {
-            true => self.split(1).pop(),
+            true => self.split(&self.row, 1).pop(),
             false => spans.iter().max_by_key(|span| span.from_icount).map(Span::extended_to_power_on),
         };
-        let Some(serial) = serial.filter(|serial| spans != [serial.clone()]) else {
-            return self.join(spans, None, answers).await;
+        let Some(serial) = serial.filter(|serial| spans != [serial.clone()] || self.indexing.is_some())
+        else {
+            return self.join(Some(spans), None, answers).await;
         };
         if self.is_serial {
-            return self.join(vec![serial], None, answers).await;
+            return self.join(Some(vec![serial]), None, answers).await;
         }
         // QEMU does not restore the state of every device from a snapshot.
         let may_fall_back =
             self.manifest.qemu().is_some() && !matches!(self.question(), Question::Plugin { .. });
-        self.join(spans, may_fall_back.then_some(serial), answers).await
+        self.join(self.indexing.is_none().then_some(spans), may_fall_back.then_some(serial), answers).await
     }
 
     fn question(&self) -> &Question {
@@ -96,35 +109,40 @@ impl RecordingQuery {
         (self.jobs.scheduler().slots() as usize).max(1)
     }
 
-    fn split(&self, count: usize) -> Vec<Span> {
-        plan::split(&self.row, &self.manifest, count.min(Limits::SINGLE_JOB.spans_max))
+    fn split(&self, row: &v1::RecordingRow, count: usize) -> Vec<Span> {
+        // While snapshots are added, each span must start where one of an earlier plan has ended.
+        let count_max = if self.indexing.is_some() { usize::MAX } else { Limits::SINGLE_JOB.spans_max };
+        plan::split(row, &self.manifest, count.min(count_max))
     }
 
     /// Returns the spans to replay, in the order of their answers.
-    fn plan(&self) -> Vec<Span> {
+    fn plan(&self, row: &v1::RecordingRow) -> Vec<Span> {
         let from = self.target.from_icount;
         let before = self.target.before_icount;
         if self.question().reads_console()
             || matches!(self.question(), Question::Locate { .. } | Question::Moment { .. })
         {
-            return self.split(1);
+            return self.split(row, 1);
         }
         let search = self.question().search();
         // The node only checks the names in a search of an empty range.
         if search.is_some() && before.is_some_and(|before| before <= from) {
-            return self.split(1);
+            return self.split(row, 1);
         }
         // A profile needs the spans before its range too, because they know the callers of the first stack.
         let profile_end = before.filter(|_| self.question().has_profile());
         let may_skip_spans = profile_end.is_some()
             || search.is_some_and(|search| search.limit.is_some() || from > 0 || before.is_some());
-        let mut spans = self.split(match self.asked.spans {
-            0 if may_skip_spans => usize::MAX,
-            0 if search.is_some() && self.row.snapshots.len() < SEARCH_SPANS_MIN => usize::MAX,
-            0 if search.is_some() => SEARCH_SPANS_MIN.max(SPANS_PER_SLOT * self.slots()),
-            0 => (SPANS_PER_SLOT * self.slots()).min(self.row.snapshots.len() + 1),
-            spans => spans as usize,
-        });
+        let mut spans = self.split(
+            row,
+            match self.asked.spans {
+                0 if may_skip_spans || self.indexing.is_some() => usize::MAX,
+                0 if search.is_some() && row.snapshots.len() < SEARCH_SPANS_MIN => usize::MAX,
+                0 if search.is_some() => SEARCH_SPANS_MIN.max(SPANS_PER_SLOT * self.slots()),
+                0 => (SPANS_PER_SLOT * self.slots()).min(row.snapshots.len() + 1),
+                spans => spans as usize,
+            },
+        );
         spans.retain(|span| {
             span.snapshot_root.is_empty() || profile_end.is_none_or(|end| span.from_icount < end)
         });
@@ -138,18 +156,52 @@ impl RecordingQuery {
             if search.is_backward {
                 spans.reverse();
             }
-            // Some process always waits in a system call, so each span would replay most of the later ones.
-            let waits = matches!(search.subject, Subject::Syscalls(_))
-                && search.values.as_ref().is_some_and(|values| values.may_need_results());
-            if waits && self.asked.spans == 0 && search.limit.is_none() {
+            if needs_one_span(search) && self.asked.spans == 0 {
                 return merged(&spans);
             }
         }
         spans
     }
 
+    /// Returns the spans to replay, each as soon as the index job has taken the snapshot at its end.
+    fn follow_index(self: &Arc<Self>) -> impl Stream<Item = Span> + use<> {
+        let next = |(query, mut row, mut is_growing, last): (
+            Arc<Self>,
+            v1::RecordingRow,
+            bool,
+            Option<Span>,
+        )| async move {
+            loop {
+                let span = query.plan_after(&row, last.as_ref()).into_iter().next()?;
+                let Some(indexing) = query.indexing.as_ref().filter(|_| is_growing && span.to_event == 0)
+                else {
+                    return Some((span.clone(), (query, row, is_growing, Some(span))));
+                };
+                let newer;
+                (newer, is_growing) = indexing.next_row(row.snapshots.len()).await;
+                row = newer.unwrap_or(row);
+            }
+        };
+        futures_util::stream::unfold((self.clone(), self.row.clone(), true, None), next)
+    }
+
+    /// Returns the spans of a forward query that follow `last`.
+    fn plan_after(&self, row: &v1::RecordingRow, last: Option<&Span>) -> Vec<Span> {
+        let mut spans = self.plan(row);
+        if let Some(last) = last {
+            let end = (last.to_icount, last.to_event);
+            spans.retain(|span| last.to_event > 0 && (span.from_icount, span.from_event) >= end);
+        }
+        spans
+    }
+
     /// Starts to answer `spans`, a few ahead of the consumer.
-    fn start(self: &Arc<Self>, spans: Vec<Span>, target: v1::QueryTarget, has_limit: bool) -> StartedSpans {
+    fn start(
+        self: &Arc<Self>,
+        spans: impl Stream<Item = Span> + Send + 'static,
+        target: v1::QueryTarget,
+        has_limit: bool,
+    ) -> StartedSpans {
         let query = self.clone();
         // Slots are acquired here, one after another, so that the spans start in the order of their answers.
         let start = move |span: Span| {
@@ -166,17 +218,21 @@ impl RecordingQuery {
         ordered::prefetch(spans, if has_limit { self.slots() - 1 } else { 2 * self.slots() }, start)
     }
 
-    /// Sends the answers of `spans`. If one fails from its snapshot, `serial` answers for it and for all that follow.
+    /// Sends the answers of `spans`, or else of the spans that the index job creates. If one fails from its snapshot,
+    /// `serial` answers for it and for all that follow.
     async fn join(
         self: &Arc<Self>,
-        spans: Vec<Span>,
+        spans: Option<Vec<Span>>,
         mut serial: Option<Span>,
         answers: &mpsc::Sender<Answer>,
     ) -> Result<(), Status> {
         let search = self.question().search();
         let mut wanted = search.and_then(|search| search.limit).unwrap_or(u64::MAX);
-        let mut unanswered = VecDeque::from(spans.clone());
-        let mut started = self.start(spans, self.target.clone(), wanted < u64::MAX);
+        let mut unanswered = VecDeque::from(spans.clone().unwrap_or_default());
+        let mut started = match spans {
+            Some(spans) => self.start(tokio_stream::iter(spans), self.target.clone(), wanted < u64::MAX),
+            None => self.start(self.follow_index(), self.target.clone(), wanted < u64::MAX),
+        };
         let mut has_fallen_back = false;
         let task_request = self.question().task_request();
         let mut stitcher = Stitcher::default();
@@ -193,7 +249,7 @@ impl RecordingQuery {
                     Some(_) => target.from_icount = target.from_icount.max(span.from_icount),
                     None => stitcher = Stitcher::default(),
                 }
-                started = self.start(vec![serial], target, false);
+                started = self.start(tokio_stream::once(serial), target, false);
                 has_fallen_back = true;
                 continue;
             }
@@ -250,12 +306,18 @@ impl RecordingQuery {
             }
             unanswered.pop_front();
             if replays > REPLAYS_PER_SPAN_MAX
+                && let Some(indexing) = &self.indexing
+                && let (Some(row), _) = indexing.next_row(0).await
+            {
+                unanswered = self.plan_after(&row, Some(&span)).into();
+            }
+            if replays > REPLAYS_PER_SPAN_MAX
                 && unanswered.len() > 1
                 && self.asked.spans == 0
                 && !has_fallen_back
             {
                 unanswered = merged(unanswered.make_contiguous()).into();
-                started = self.start(unanswered.clone().into(), self.target.clone(), false);
+                started = self.start(tokio_stream::iter(unanswered.clone()), self.target.clone(), false);
             }
         }
         if self.question().has_profile() {

@@ -21,7 +21,10 @@ pub(super) async fn await_results(
     verdicts: &mut Vec<Verdict>,
 ) -> Result<Probe> {
     state.end_window();
-    for bounds in growing_spans_after(&execution.row, bounds) {
+    if !state.needs_next_span() {
+        return Ok(state);
+    }
+    for bounds in growing_spans_after(&execution.replayer.current_row().await?, bounds) {
         if !state.needs_next_span() {
             break;
         }
