@@ -274,6 +274,30 @@ impl Blocks {
         self.icount + if block == self.current.translated { index } else { search() }
     }
 
+    /// Does the work of [`Blocks::execute`] for most blocks of a search, which only follow a jump within their function.
+    /// Returns false, without any effect, for the others. It makes no calls, so it saves no registers.
+    #[inline(always)]
+    fn execute_plain(&mut self, next: &'static Segment) -> bool {
+        let current = self.current;
+        let pc = next.pc.get();
+        let is_plain = current.exit == Exit::Jump
+            && self.cursor.continues_in(next.function)
+            && !(next.can_move || next.is_point.get() || next.exit == Exit::Halt || next.count.get() == 0)
+            && !(self.job.is_profiled || self.has_returned)
+            && self.log_offset == Some(self.qemu.log_offset())
+            && !(pc > current.pc.get() && pc < current.end.get())
+            && PROBE.with(|probe| probe.pass(pc, next.is_inner.get())) != Some(false);
+        if is_plain {
+            if pc != current.end.get() {
+                current.target.set(pc);
+            }
+            self.icount += current.sizes.len() as u64;
+            next.count.set(next.count.get() + 1);
+            self.current = next;
+        }
+        is_plain
+    }
+
     #[inline(always)]
     fn execute(&mut self, next: &'static Segment) {
         let current = self.current;
@@ -579,5 +603,12 @@ impl Blocks {
 extern "C" fn executing(_: c_uint, segment: *mut c_void) {
     // SAFETY: `instrument` registered this pointer.
     let segment = unsafe { &*segment.cast() };
+    if BLOCKS.with(|blocks| blocks.execute_plain(segment)) == Some(false) {
+        execute_fully(segment);
+    }
+}
+
+#[inline(never)]
+extern "C" fn execute_fully(segment: &'static Segment) {
     BLOCKS.with(|blocks| blocks.execute(segment));
 }

@@ -126,6 +126,16 @@ impl Probe {
         }
     }
 
+    /// Does the work of [`Probe::arrive`] after a jump within a function, unless `pc` may be watched.
+    #[inline(always)]
+    pub fn pass(&mut self, pc: u64, is_inside_block: bool) -> bool {
+        let is_unwatched = self.filter[slot(pc)] == 0;
+        if is_unwatched {
+            self.is_inside_block = is_inside_block;
+        }
+        is_unwatched
+    }
+
     /// Reports the last instruction of a segment that a trap has followed at `icount`, if it may matter to a watch.
     pub fn interrupt(&mut self, last: &Segment, icount: u64, goal: &Goal) {
         if self.watches.is_empty() || last.sizes.is_empty() || !matches!(goal, Goal::Calls(_)) {

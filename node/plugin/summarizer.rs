@@ -220,7 +220,23 @@ extern "C" fn run_state_changed(_: *mut c_void, is_running: bool, _: c_int) {
     });
 }
 
+/// Counts an access. Most need nothing else, and this function then makes no calls, so it saves no registers.
 extern "C" fn accessed(_: c_uint, access: u32, address: u64, site: *mut c_void) {
+    let is_counted = SUMMARIZER.with(|summarizer| {
+        let page = address / PAGE;
+        let is_plain = summarizer.recent[page as usize % RECENT_PAGES] == (page * PAGE, None)
+            && address % PAGE <= PAGE - ACCESS_BYTES_MAX
+            && (summarizer.countdown > 1 || summarizer.log_offset == summarizer.qemu.log_offset());
+        summarizer.countdown = summarizer.countdown.saturating_sub(is_plain.into());
+        is_plain
+    });
+    if is_counted == Some(false) {
+        examine(access, address, site);
+    }
+}
+
+#[inline(never)]
+extern "C" fn examine(access: u32, address: u64, site: *mut c_void) {
     SUMMARIZER.with(|summarizer| {
         if summarizer.index_of(address).is_some() || address % PAGE > PAGE - ACCESS_BYTES_MAX {
             // SAFETY: `instrument` registered this pointer.
