@@ -62,7 +62,7 @@ impl SearchPath {
 }
 
 /// Returns the name and contents of each firmware file that `build` loads while creating the machine in
-/// `spec`, which was made from `plan`. `scratch` must hold the machine's files. The guest is not started.
+/// `spec`, which was made from `plan`. `scratch` creates a directory with the machine's files. The guest is not started.
 ///
 /// Fails with [`MachineError`] if QEMU rejects the machine. A machine that differs from an earlier one only in
 /// the contents of its files is not tried again, so QEMU may still reject it when the recording starts.
@@ -70,14 +70,14 @@ pub fn find_loaded(
     build: &QemuBuild,
     spec: &QemuSpec,
     plan: &Plan,
-    scratch: Scratch,
+    scratch: impl FnOnce() -> Result<Scratch>,
 ) -> Result<Vec<(String, Bytes)>> {
     let search_path = SearchPath::new(build, plan)?;
     let key = similar::key(build, spec, plan, &search_path);
     let names = match key.and_then(similar::get) {
         Some(names) if names.iter().all(|name| search_path.find(name.as_ref()).is_some()) => names,
         _ => {
-            let mut names = trial::loaded_names(build, spec, &search_path, scratch)?;
+            let mut names = trial::loaded_names(build, spec, &search_path, scratch()?)?;
             // Newer QEMUs look for device trees in a subdirectory, which a recording cannot represent.
             names.retain(|name| !name.contains('/') && search_path.find(name.as_ref()).is_some());
             if let Some(key) = key {

@@ -100,12 +100,9 @@ pub(crate) async fn prepare(
     let probe_plan = plan.clone();
     let probe_spec = spec.clone();
     let find_firmware = move || {
-        firmware::find_loaded(
-            &probe_build,
-            &probe_spec,
-            &probe_plan,
-            create_scratch(&probe_spec, &probe_plan)?,
-        )
+        firmware::find_loaded(&probe_build, &probe_spec, &probe_plan, || {
+            create_scratch(&probe_spec, &probe_plan)
+        })
     };
     for (name, bytes) in tokio::task::spawn_blocking(find_firmware).await?? {
         spec.firmware.push(put_image(store, id, &name, &bytes).await?);
