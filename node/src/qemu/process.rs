@@ -4,6 +4,7 @@
 pub(crate) mod device_log;
 pub mod disk_server;
 pub mod event_reader;
+mod exit_signal;
 pub(crate) mod heap;
 pub(crate) mod host_access;
 pub mod namespace;
@@ -26,6 +27,7 @@ use crate::qemu::process::stopper::Stopper;
 use crate::qemu::process::stopwatch::{Stopwatch, read_stat};
 use crate::qemu::snapshot::VM_STATE;
 use anyhow::{Context, Result, bail, ensure};
+use exit_signal::ExitSignal;
 use heddle_qemu::capabilities::SANDBOX;
 use heddle_qemu::command::{chardevs_to_register, has_virtio_serial, hide_own_drives};
 use heddle_qemu::feed::Pin;
@@ -159,6 +161,7 @@ struct Tail {
 /// A running QEMU. Dropping this value kills and reaps the process.
 pub struct Process {
     child: Child,
+    exit: ExitSignal,
     /// The ring file shared with the tap.
     pub ring: Ring,
     /// The log file being followed, if QEMU records without the tap.
@@ -185,9 +188,6 @@ impl Process {
         let ring = Ring::create(&launch.ring, launch.mode, launch.dialect)?;
         if launch.sandbox.as_ref().is_some_and(|policy| policy.has_own_files) {
             ring.clear_node_pid()?;
-        }
-        if heap::has_zeroed_slack(launch.icount) {
-            ring.zero_slack()?;
         }
         let qmp_path = launch.scratch.join("qmp");
         let mode = if launch.mode == TapMode::Record { "record" } else { "replay" };
@@ -218,17 +218,14 @@ impl Process {
                 .envs(launch.environment)
                 .envs(launch.holds.map(|holds| ("HEDDLE_TAP_HOLDS", holds)));
         }
+        if launch.is_tapped && heap::has_zeroed_slack(launch.icount) {
+            command.env_remove("MALLOC_PERTURB_");
+        } else {
+            // Make glibc zero new allocations, as the tap would. It skips those from its per-thread caches.
+            let tunables = with_inherited("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0".as_ref(), is_own);
+            command.env("MALLOC_PERTURB_", "255").env("GLIBC_TUNABLES", tunables);
+        }
         command
-            // QEMU exposes parts of its heap to guests, for example as padding in the last page of a
-            // multiboot kernel. This setting makes glibc fill new allocations with zeros.
-            .env("MALLOC_PERTURB_", "255")
-            // glibc does not zero allocations that come from its per-thread caches, so disable those caches.
-            // Otherwise, the unused part of a device's FIFO would hold uninitialized bytes, and snapshots
-            // would include them.
-            .env(
-                "GLIBC_TUNABLES",
-                with_inherited("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0".as_ref(), is_own),
-            )
             .args(hide_own_drives([&vm_state_drive(&launch.vm_state), &launch.arguments[..]].concat()))
             .args(["-icount", &icount])
             .args(["-name", "debug-threads=on", "-action", "shutdown=pause"])
@@ -259,6 +256,7 @@ impl Process {
         let is_tailed = !launch.is_tapped && launch.mode == TapMode::Record;
         let tail = is_tailed.then(|| Tail { path: launch.log.clone(), file: None, at: HEADER_BYTES });
         let mut process = Process {
+            exit: ExitSignal::of(&child),
             child,
             ring,
             tail,
@@ -397,6 +395,11 @@ impl Process {
         }
     }
 
+    /// Sleeps for `duration`, or until QEMU has exited.
+    pub fn sleep(&self, duration: Duration) {
+        self.exit.wait(duration);
+    }
+
     /// Starts to measure QEMU's own time.
     pub fn stopwatch(&self) -> Stopwatch {
         Stopwatch::start(self.pid(), self.cancel.clone()).with_disks(self.disks.clone())
@@ -524,7 +527,7 @@ impl Process {
             if let Some(status) = self.try_wait()? {
                 return Ok(Some(status));
             }
-            std::thread::sleep(POLL);
+            self.sleep(POLL);
         }
         self.kill();
         Ok(None)

@@ -55,7 +55,7 @@ pub(crate) fn replay_and_keep(
     let end = loop {
         match watch.poll(&mut started.process, &mut tracer)? {
             Some(end) => break end,
-            None => watch.sleep(),
+            None => watch.sleep(&started.process),
         }
     };
     let followed_ms = start_time.elapsed().as_millis() as u64;

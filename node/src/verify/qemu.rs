@@ -69,7 +69,7 @@ fn replay(mut feeder: Feeder, build: &QemuBuild, control: &Control) -> Result<(R
         match watch.poll(&mut started.process, &mut tracer)? {
             Some(end) => break end,
             None if is_waiting && !feeder.can_read() => feeder.log.wait()?,
-            None => watch.sleep(),
+            None => watch.sleep(&started.process),
         }
     };
     // QEMU stalls at a clock read of a snapshot that is not stored yet.

@@ -12,15 +12,17 @@ fn guest_reads_zeros_after_its_kernel() {
     let cluster = Embedded::default();
     let dir = tempfile::tempdir().unwrap();
     // With these sizes, glibc leaves 15 bytes of slack after the kernel.
-    for bytes in [73, 345] {
+    for bytes in [73, 345, 5001] {
         multiboot(dir.path(), &format!("{PRINT_SLACK}.org {bytes}\nend:\n"));
         // Link again without padding, so that QEMU loads only the code.
         let link = "-m elf_i386 -N -Ttext 0x100000 -e _start k.o -o k.elf";
         run(std::process::Command::new("ld").current_dir(dir.path()).args(link.split(' ')), b"").expect(0);
         let record = "record qemu --name slack -- qemu-system-x86_64 -M pc -m 16 -no-reboot -display none -nic none \
                       -serial stdio -kernel k.elf -icount shift=5";
-        let output =
-            run(cluster.command().current_dir(dir.path()).args(record.split_whitespace()), b"").expect(0);
+        // Meson sets this variable for its tests.
+        let mut command = cluster.command();
+        command.env("MALLOC_PERTURB_", "77").current_dir(dir.path());
+        let output = run(command.args(record.split_whitespace()), b"").expect(0);
         assert!(output.out.starts_with(&"0".repeat(16)), "{bytes} bytes: {}", output.out);
         cluster.heddle(&["replay", "slack"]).expect(0);
     }

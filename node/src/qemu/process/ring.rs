@@ -389,11 +389,6 @@ impl Ring {
         self.set(at!(skips_final_ram), 1)
     }
 
-    /// Tells the tap to zero the slack of QEMU's heap allocations.
-    pub fn zero_slack(&self) -> Result<()> {
-        self.set(at!(zeroes_slack), 1)
-    }
-
     /// Returns the id of the last process that loaded the tap, or 0 if none has.
     pub fn qemu_pid(&self) -> Result<u64> {
         self.read_u64(at!(qemu_pid))

@@ -201,7 +201,7 @@ impl Driver {
                 is_alive.store(false, Ordering::Relaxed);
                 return self.kill(session, process).map(Err);
             }
-            std::thread::sleep(READ_INTERVAL);
+            process.sleep(READ_INTERVAL);
         }
     }
 
@@ -235,7 +235,7 @@ impl Driver {
             match self.step(session, qmp, process, scratch) {
                 Ok(Some(status)) => return Ok(status),
                 Ok(None) if self.input_progress.is_typing() => std::thread::sleep(TYPING_READ_INTERVAL),
-                Ok(None) => std::thread::sleep(READ_INTERVAL),
+                Ok(None) => process.sleep(READ_INTERVAL),
                 // A stop was requested, but the guest keeps QEMU from responding.
                 Err(_) if self.stop.load(Ordering::Relaxed) != NO_STOP => return self.kill(session, process),
                 // If the monitor failed because QEMU was killed, keep the events that were logged.

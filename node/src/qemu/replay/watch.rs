@@ -137,9 +137,9 @@ impl Watch {
     }
 
     /// Waits until the next call of [`Watch::poll`] is due.
-    pub(crate) fn sleep(&self) {
+    pub(crate) fn sleep(&self, process: &Process) {
         let share = self.started_at.map(|at| at.elapsed() / 100).unwrap_or_default();
-        std::thread::sleep(if self.is_tapped { share.clamp(POLL_MIN, POLL_MAX) } else { ICOUNT_POLL });
+        process.sleep(if self.is_tapped { share.clamp(POLL_MIN, POLL_MAX) } else { ICOUNT_POLL });
     }
 
     /// Returns the connection to QEMU's monitor, for use after the replay has ended.

@@ -89,8 +89,8 @@ pub struct Header {
     pub holds_timers: AtomicU64,
     /// Node: one more than the log offset at which the tap must let QEMU's main loop run.
     pub wakes_at: AtomicU64,
-    /// Node: whether the tap must zero the slack of heap allocations.
-    pub zeroes_slack: AtomicU64,
+    /// Unused. A later release must still find the other fields in a ring file that a crash has left.
+    pub reserved: AtomicU64,
     /// Node: the log offset up to which it has fed a growing log.
     pub fed: AtomicU64,
     /// Node: the number of ranges that it has listed for a growing log.
@@ -207,7 +207,7 @@ const _: () = {
     assert!(offset_of!(Header, frozen_at) == 184);
     assert!(offset_of!(Header, holds_timers) == 192);
     assert!(offset_of!(Header, wakes_at) == 200);
-    assert!(offset_of!(Header, zeroes_slack) == 208);
+    assert!(offset_of!(Header, reserved) == 208);
     assert!(offset_of!(Header, fed) == 216);
     assert!(offset_of!(Header, holds_listed) == 224);
     assert!(offset_of!(Header, has_read_stdin) == 232);
