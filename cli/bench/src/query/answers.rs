@@ -110,6 +110,32 @@ impl CachingCluster {
         Ok(())
     }
 
+    /// Measures the first two queries with default options, each time on a new recording.
+    pub(super) async fn measure_first_use(
+        &self,
+        emulator: &str,
+        arguments: &[String],
+        runs: u32,
+        rows: &mut Rows,
+    ) -> Result<()> {
+        let mut firsts = vec![];
+        let mut seconds = vec![];
+        for run in 0..runs {
+            let name = &format!("{emulator}-{run}");
+            timed(self.command(&["record", emulator, "--name", name]).args(arguments))?;
+            let wall =
+                async |line: &[&str]| anyhow::Ok(run_on_cluster(&mut self.command(line)).await?.0.wall);
+            let first = wall(&["query", name, "calls", "proc_root_init"]).await?;
+            let second = wall(&["query", name, "calls", "vfs_caches_init"]).await?;
+            let replay = wall(&["replay", name, "--spans", "1"]).await?;
+            firsts.push((first, replay));
+            seconds.push((second, replay));
+        }
+        rows.pairs(&format!("{emulator}, first query for calls"), &firsts, "a serial replay", "s", "<= 1.3");
+        rows.pairs(&format!("{emulator}, new query with values"), &seconds, "a serial replay", "s", "<= 0.2");
+        Ok(())
+    }
+
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = heddle(self.cluster.dir());
         command.env("XDG_CACHE_HOME", self.caches.join("client")).args(arguments);
