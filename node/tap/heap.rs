@@ -8,7 +8,7 @@
 //! slack happened to hold. The node sets that variable for them, and the tap then leaves new allocations alone.
 
 use super::getenv;
-use core::ffi::{c_int, c_void};
+use core::ffi::{CStr, c_int, c_void};
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicPtr, AtomicU8, Ordering};
 
@@ -26,8 +26,10 @@ fn zeroes() -> bool {
     static ZEROES: AtomicU8 = AtomicU8::new(UNKNOWN);
     if ZEROES.load(Ordering::Relaxed) == UNKNOWN {
         // SAFETY: the name and any value are NUL-terminated.
-        let value = unsafe { getenv(c"MALLOC_PERTURB_".as_ptr()).as_ref() };
-        ZEROES.store(value.is_none_or(|first| *first == 0).into(), Ordering::Relaxed);
+        let value =
+            unsafe { getenv(c"MALLOC_PERTURB_".as_ptr()).as_ref().map(|first| CStr::from_ptr(first)) };
+        // A wrapper may set another value, with which glibc does not fill in zeros.
+        ZEROES.store((value != Some(c"255")).into(), Ordering::Relaxed);
     }
     ZEROES.load(Ordering::Relaxed) != 0
 }
