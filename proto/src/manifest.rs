@@ -209,10 +209,16 @@ impl Manifest {
         self.beginning(snapshots).map_or(0, |first| first.icount)
     }
 
-    /// Returns whether queries can use the first snapshots of an index job before it has ended. That needs QEMU, whose
-    /// snapshots appear one by one, and a final snapshot, because a kernel's symbols come from the last one.
+    /// Returns whether a query should replay each span as soon as a running index job has created it. That needs QEMU, whose
+    /// snapshots appear one by one, and a final snapshot, because a kernel's symbols come from the last one. A recording
+    /// with another snapshot in its second half gains little from waiting.
     pub fn is_searchable_while_indexed(&self, row: &crate::v1::RecordingRow) -> bool {
-        self.qemu().is_some() && row.snapshots.iter().any(|snapshot| snapshot.icount == row.committed_icount)
+        let end = row.committed_icount;
+        let late = self.first_icount(&row.snapshots).midpoint(end)..end;
+        let icounts = || row.snapshots.iter().map(|snapshot| snapshot.icount);
+        self.qemu().is_some()
+            && icounts().any(|icount| icount == end)
+            && !icounts().any(|icount| late.contains(&icount))
     }
 
     /// Returns the machine configuration and the instruction counts at which its state is checked, or `None`

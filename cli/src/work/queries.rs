@@ -66,21 +66,22 @@ impl Notes {
 }
 
 /// An index job that runs beside the query that has started it.
-#[must_use]
 pub struct Indexing {
     job: Follower,
     name: String,
 }
 
-impl Indexing {
-    /// Waits for the job if the cluster stops with this command.
-    pub async fn finish(self, cluster: &Cluster) {
-        if cluster.is_embedded()
-            && let Err(error) = self.job.finish(|_| {}).await
-        {
-            report_index_failure(&self.name, &error.into());
-        }
+/// Calls `ask`, which may start an index job. If the cluster stops with this command, then waits for that job even after
+/// an error, such as a closed pipe. The next query would otherwise wait for its abandoned lease.
+pub async fn with_indexing<T>(cluster: &Cluster, ask: impl AsyncFnOnce(&mut Option<Indexing>) -> T) -> T {
+    let mut indexing = None;
+    let answer = ask(&mut indexing).await;
+    if let Some(Indexing { job, name }) = indexing.filter(|_| cluster.is_embedded())
+        && let Err(error) = job.finish(|_| {}).await
+    {
+        report_index_failure(&name, &error.into());
     }
+    answer
 }
 
 /// Adds snapshots to a long recording that cannot be split into spans. A failure only makes queries slower.

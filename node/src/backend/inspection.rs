@@ -133,7 +133,7 @@ impl Replayer for StoredReplayer {
 
     async fn current_row(&self) -> Result<v1::RecordingRow> {
         let Recording { context, manifest, row, .. } = &self.recording;
-        match manifest.is_searchable_while_indexed(row) {
+        match manifest.qemu().is_some() {
             true => Ok(context.store.get(manifest.id).await?),
             false => Ok(row.clone()),
         }

@@ -104,17 +104,17 @@ pub async fn run(cluster: &Cluster, command: args::Profile, format: Format) -> R
     let symbol_files = store_symbol_files(cluster, &command.symbols, &recordings).await?;
     let coverage = if command.lcov.is_some() { Coverage::All } else { Coverage::None };
     let mut profiles = vec![];
+    let range = [&command.after, &command.before];
     for recording in &recordings {
-        let indexing = queries::index_on_first_use(cluster, recording, command.spans, true, format).await;
-        let range = [&command.after, &command.before];
-        let target = queries::target(cluster, recording, range, &symbol_files, command.spans).await?;
-        let tasks = Some(TaskFilter { process: command.process.clone() });
-        let query =
-            Query { question: Question::Profile { coverage, tasks }, symbol_files: symbol_files.clone() };
-        let profile = queries::profile(cluster, recording, target, query, command.spans, format).await?;
-        if let Some(indexing) = indexing {
-            indexing.finish(cluster).await;
-        }
+        let ask = async |indexing: &mut _| {
+            *indexing = queries::index_on_first_use(cluster, recording, command.spans, true, format).await;
+            let target = queries::target(cluster, recording, range, &symbol_files, command.spans).await?;
+            let tasks = Some(TaskFilter { process: command.process.clone() });
+            let query =
+                Query { question: Question::Profile { coverage, tasks }, symbol_files: symbol_files.clone() };
+            queries::profile(cluster, recording, target, query, command.spans, format).await
+        };
+        let profile = queries::with_indexing(cluster, ask).await?;
         if let Some(process) = command.process.as_ref().filter(|_| profile.instructions() == 0) {
             let name = plain(&recording.manifest.name);
             return Err(coded(

@@ -46,6 +46,15 @@ impl Failures {
 
 /// Prints the hits as they arrive. Returns exit code 4 if there are none.
 pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Result<u8> {
+    queries::with_indexing(cluster, async |indexing| ask(cluster, command, format, indexing).await).await
+}
+
+async fn ask(
+    cluster: &Cluster,
+    command: args::Query,
+    format: Format,
+    indexing: &mut Option<queries::Indexing>,
+) -> Result<u8> {
     let (name, search) = question::parse(&command, format)?;
     let recordings = match &command.selector {
         Some(selector) => with_events(recordings::selected(cluster, selector).await?, selector)?,
@@ -53,12 +62,11 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
     };
     let symbol_files = store_symbol_files(cluster, &command.symbols, &recordings).await?;
     let is_selection = command.selector.is_some();
-    let mut indexing = None;
     // The recordings of a selection are replayed in parallel anyway.
     if !is_selection && !matches!(search.subject, Subject::Console(_)) {
         check_names(cluster, &recordings[0], &search, &symbol_files).await?;
         let is_forward = !search.is_backward;
-        indexing =
+        *indexing =
             queries::index_on_first_use(cluster, &recordings[0], command.spans, is_forward, format).await;
     }
     let mut failures = Failures { continues: is_selection, count: 0, exit_code: OK };
@@ -159,9 +167,6 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
             }
             _ => {}
         }
-    }
-    if let Some(indexing) = indexing {
-        indexing.finish(cluster).await;
     }
     match (failures.count, count) {
         (0, 0) => Err(coded(NOTHING, no_hits + hint)),

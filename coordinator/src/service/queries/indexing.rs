@@ -27,9 +27,7 @@ impl Indexing {
         manifest: &Manifest,
     ) -> Option<Indexing> {
         let indexing = Indexing { jobs: jobs.clone(), store: store.clone(), id: manifest.id };
-        let is_late = |icount: u64| (row.committed_icount / 2..row.committed_icount).contains(&icount);
-        let is_split = row.snapshots.iter().any(|snapshot| is_late(snapshot.icount));
-        (manifest.is_searchable_while_indexed(row) && !is_split && indexing.is_running()).then_some(indexing)
+        (manifest.is_searchable_while_indexed(row) && indexing.is_running()).then_some(indexing)
     }
 
     /// Waits until the recording has more than `known` snapshots. Returns its row, and whether more may follow.

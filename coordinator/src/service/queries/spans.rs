@@ -261,9 +261,13 @@ impl RecordingQuery {
             // A span that was replayed from power-on also sees the hit that belongs to the neighbour at its start.
             let mut neighbour = last_hit.clone();
             let mut replays = 0;
+            let mut replayed_to = 0;
             let mut details = SpanDetails::default();
             while answer != Answer::Finished {
-                replays += usize::from(matches!(answer, Answer::Replayed(_)));
+                if let Answer::Replayed(verdict) = &answer {
+                    replays += 1;
+                    replayed_to = replayed_to.max(verdict.to.icount);
+                }
                 let forwarded = match answer {
                     Answer::Output(_) if matches!(self.question(), Question::Profile { .. }) => {
                         if let question::Answer::SpanDetails(of_span) = interpret(answer, self.question())? {
@@ -305,17 +309,16 @@ impl RecordingQuery {
                 answer = stream.next().await?.1;
             }
             unanswered.pop_front();
-            if replays > REPLAYS_PER_SPAN_MAX
+            // Before the later snapshots exist, a single further replay covers all the rest.
+            let has_long_calls = replays > REPLAYS_PER_SPAN_MAX
+                || (self.indexing.is_some() && replays > 1 && replayed_to >= self.row.committed_icount);
+            if has_long_calls
                 && let Some(indexing) = &self.indexing
                 && let (Some(row), _) = indexing.next_row(0).await
             {
                 unanswered = self.plan_after(&row, Some(&span)).into();
             }
-            if replays > REPLAYS_PER_SPAN_MAX
-                && unanswered.len() > 1
-                && self.asked.spans == 0
-                && !has_fallen_back
-            {
+            if has_long_calls && unanswered.len() > 1 && self.asked.spans == 0 && !has_fallen_back {
                 unanswered = merged(unanswered.make_contiguous()).into();
                 started = self.start(tokio_stream::iter(unanswered.clone()), self.target.clone(), false);
             }

@@ -17,10 +17,25 @@ fn ask_first(workspace: &Workspace, name: &str, line: &str) -> ([CommandOutput; 
     command.current_dir(&workspace.dir).env("RUST_LOG", "heddle_node::qemu::replay=debug");
     let first = run(command.args(line.split(' ')).args(["-o", "json"]), b"").expect(0);
     assert!(first.err.contains("adding snapshots"), "{}", first.err);
-    let recording = workspace.heddle(&format!("get recordings {name} -o json")).expect(0).out;
-    assert!(recording.contains("\"snapshots\": 8"), "the command has left the job unfinished: {recording}");
+    assert_indexed(workspace, name);
     let spans = first.err.matches("replayed a span").count();
     ([first, workspace.heddle(&format!("{line} --spans 1 -o json"))], spans)
+}
+
+fn assert_indexed(workspace: &Workspace, name: &str) {
+    let recording = workspace.heddle(&format!("get recordings {name} -o json")).expect(0).out;
+    assert!(recording.contains("\"snapshots\": 8"), "the command has left the job unfinished: {recording}");
+}
+
+#[test]
+fn closed_pipe_does_not_abandon_the_index_job() {
+    let workspace = workspace();
+    workspace.record("guest");
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut query = workspace.embedded.command();
+    query.args(["query", "guest", "calls", "add"]).stdout(writer).status().unwrap();
+    assert_indexed(&workspace, "guest");
 }
 
 #[test]
