@@ -38,6 +38,8 @@ use std::time::{Duration, Instant};
 /// The interval between reads of QEMU's log from the ring buffer. It adds little delay, because events wait
 /// much longer for their chunk to fill. It is still long enough that the wake-ups cost little CPU time.
 const READ_INTERVAL: Duration = Duration::from_millis(4);
+/// The interval to which that grows in a long run, unless snapshots or shared folders need prompt reads.
+const READ_INTERVAL_MAX: Duration = Duration::from_millis(16);
 /// The interval between those reads while console input is on its way to the guest, which limits the typing speed.
 const TYPING_READ_INTERVAL: Duration = Duration::from_micros(200);
 /// The interval between queries of QEMU's run state.
@@ -231,11 +233,14 @@ impl Driver {
             reasons => self.check_snapshot_support(session, &reasons.unwrap_or_default())?,
         }
         qmp.use_recording_timeout();
+        let is_prompt = self.snapshot_every > 0 || self.keeps_last || self.has_shared_folders;
+        let interval_max = if is_prompt { READ_INTERVAL } else { READ_INTERVAL_MAX };
+        let started_at = Instant::now();
         loop {
             match self.step(session, qmp, process, scratch) {
                 Ok(Some(status)) => return Ok(status),
                 Ok(None) if self.input_progress.is_typing() => std::thread::sleep(TYPING_READ_INTERVAL),
-                Ok(None) => process.sleep(READ_INTERVAL),
+                Ok(None) => process.sleep((started_at.elapsed() / 100).clamp(READ_INTERVAL, interval_max)),
                 // A stop was requested, but the guest keeps QEMU from responding.
                 Err(_) if self.stop.load(Ordering::Relaxed) != NO_STOP => return self.kill(session, process),
                 // If the monitor failed because QEMU was killed, keep the events that were logged.

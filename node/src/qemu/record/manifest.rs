@@ -13,6 +13,7 @@ use crate::qemu::record::{Planned, QemuRequest};
 use crate::qemu::snapshot::qcow2::{Qcow2, is_qcow2};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use heddle_link::boxed;
 use heddle_link::clock::unix_ms;
 use heddle_proto::manifest::{Image, MANIFEST_VERSION};
@@ -38,10 +39,7 @@ pub(crate) async fn prepare(
 ) -> Result<Manifest> {
     let Planned { build, plan, .. } = planned;
     let id = RecordingId(rand::random());
-    let mut files = vec![];
-    for path in &plan.files {
-        files.push(store_file(store, id, path).await?);
-    }
+    let files = try_join_all(plan.files.iter().map(|path| store_file(store, id, path))).await?;
     let mut disks = vec![];
     for disk in &plan.disks {
         let contents = DiskImage::open(&disk.path)?;
@@ -104,9 +102,9 @@ pub(crate) async fn prepare(
             create_scratch(&probe_spec, &probe_plan)
         })
     };
-    for (name, bytes) in tokio::task::spawn_blocking(find_firmware).await?? {
-        spec.firmware.push(put_image(store, id, &name, &bytes).await?);
-    }
+    let firmware = tokio::task::spawn_blocking(find_firmware).await??;
+    spec.firmware =
+        try_join_all(firmware.iter().map(|(name, bytes)| put_image(store, id, name, bytes))).await?;
     let manifest = Manifest {
         version: MANIFEST_VERSION,
         id,
