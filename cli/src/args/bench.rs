@@ -297,8 +297,8 @@ pub struct BenchQuery {
     #[arg(long, value_name = "PART", value_parser = [
         PossibleValue::new("builtin").help("A Linux boot on the built-in machine"),
         PossibleValue::new("qemu").help("A short Linux boot on QEMU"),
-        PossibleValue::new("answers").help("Cached answers, answers from summaries, and a hunt"),
-        PossibleValue::new("seeks").help("Backward moves in gdb, and spans on a board whose snapshots do not restore"),
+        PossibleValue::new("answers").help("First queries, cached answers, answers from summaries, and a hunt"),
+        PossibleValue::new("seeks").help("Backward moves in gdb, and a RISC-V boot on QEMU in spans"),
         PossibleValue::new("hunt").help("A hunt for the bug of --against in a Linux boot"),
     ])]
     pub part: Vec<String>,
