@@ -123,6 +123,10 @@ async fn ask(
     );
     let hint =
         if has_files && has_names { ". A symbol file must be the build that the guest ran" } else { "" };
+    let no_hits = match recordings.iter().any(|recording| recording.manifest.is_tail) {
+        true => no_hits + ". --keep-last has discarded the start of the run",
+        false => no_hits,
+    };
     let shows_callers = command.exceptions && search.limit == Some(1) && !output::is_machine_readable(format);
     let query = Query { question: Question::Search(search), symbol_files: symbol_files.clone() };
     let mut answers = queries::start(cluster, query, targets, command.spans)?;
