@@ -89,7 +89,9 @@ pub async fn query(command: BenchQuery, format: Format) -> Result<u8> {
         let cluster = CachingCluster::start(dir.path()).await?;
         for (emulator, arguments) in &guests {
             cluster.measure(emulator, arguments, command.runs, &mut rows).await?;
-            cluster.measure_first_use(emulator, arguments, command.runs, &mut rows).await?;
+            if *emulator == "qemu" {
+                cluster.measure_first_use(emulator, arguments, command.runs, &mut rows).await?;
+            }
         }
         cluster.stop().await;
     }
