@@ -60,7 +60,7 @@ pub struct BenchMachine {
     #[arg(long, value_name = "PATH", default_value = BenchMachine::LINUX_DIR, num_args = 1..)]
     pub guest: Vec<PathBuf>,
     /// Also compare with these builds of the ELF files for the host, in the same order. The benchmark runs them.
-    #[arg(long, value_name = "PROGRAM", num_args = 1.., requires = "guest")]
+    #[arg(long, value_name = "PROGRAM", num_args = 1..)]
     pub native: Vec<PathBuf>,
     /// Size of the RAM for the ELF files: a multiple of 2M, up to 4G.
     #[arg(long, default_value = "128M", value_name = "SIZE", value_parser = values::guest_memory)]

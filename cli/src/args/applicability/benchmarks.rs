@@ -15,7 +15,16 @@ pub(super) const TABLE: &[Entry] = &[
                 ),
                 "it applies only to the part speed, observers, boot, recording or seek",
             ),
-            refuse("--memory --timeout", mode("without --guest", "!--guest"), "it applies only to ELF files"),
+            refuse(
+                "--memory --timeout --native",
+                mode("without --guest", "!--guest"),
+                "it applies only to ELF files",
+            ),
+            warn(
+                "--native",
+                mode("with this --part", "--part !--part=speed"),
+                "it applies only to the part speed",
+            ),
             warn(
                 "--iterations",
                 mode("with this --part", "--part !--part=speed !--part=observers !--part=recording"),
