@@ -288,14 +288,16 @@ async fn oldest_results_are_deleted_beyond_the_retention_limit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hunts_locate_faults_in_little_more_than_one_pass() {
     // The recording has a billion instructions with `--full`, and 200 million otherwise.
-    let (steps, faults) = if count(0, 1) == 1 { (0x1dcd6, 100) } else { (0x5f5e, 4) };
+    // Its spans are so short that the limit holds even if all of them finish before the later ones can be dropped.
+    let (steps, faults, span) =
+        if count(0, 1) == 1 { (0x1dcd6, 100, 20_000_000) } else { (0x5f5e, 4, 10_000_000u64) };
     let processes = Processes::start(2, 10_000).await;
     let guest = processes.cluster.dir().join("guest");
     std::fs::write(&guest, countdown(steps)).unwrap();
     let guest = guest.display().to_string();
     let record =
         ["record", "builtin", "--bios", &guest, "--memory", "4M", "--sleep", "off", "--name", "long"];
-    processes.heddle(&[&record[..], &["--snapshot-every", "20000000"]].concat()).await.expect(0);
+    processes.heddle(&[&record[..], &["--snapshot-every", &span.to_string()]].concat()).await.expect(0);
     let instructions = processes.row("long").await.unwrap().committed_icount;
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let mut passes = 0.0;
@@ -306,6 +308,11 @@ async fn hunts_locate_faults_in_little_more_than_one_pass() {
         let report =
             processes.heddle(&["hunt", "long", "--against", &against, "-o", "json"]).await.expect(3).json();
         assert_eq!(report["finding"]["icount"], icount, "{against}: {report}");
+        // Both sides replay the span at most three times.
+        assert!(
+            report["finding"]["replayed_instructions"].as_u64().unwrap() <= 6 * span,
+            "{against}: {report}"
+        );
         let replayed = report["replayed_instructions"].as_f64().unwrap() / instructions as f64;
         passes += replayed / f64::from(faults);
         max_passes = max_passes.max(replayed);
