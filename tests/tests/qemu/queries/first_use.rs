@@ -1,7 +1,7 @@
 //! Asks the first question about a long recording, which is answered while the snapshots are still being taken.
 
 use super::{GUEST_SOURCE, ROUNDS, Workspace, cost, hits, number};
-use heddle_tests::{CommandOutput, run};
+use heddle_tests::{Child, CommandOutput, run};
 
 /// Builds a guest that is long enough to get snapshots on first use.
 fn workspace() -> Workspace {
@@ -34,7 +34,7 @@ fn closed_pipe_does_not_abandon_the_index_job() {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let mut query = workspace.embedded.command();
-    query.args(["query", "guest", "calls", "add"]).stdout(writer).status().unwrap();
+    Child::spawn(query.args(["query", "guest", "calls", "add"]).stdout(writer)).wait();
     assert_indexed(&workspace, "guest");
 }
 
