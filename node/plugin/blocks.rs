@@ -4,6 +4,8 @@
 //! icount in every block would be slow. The plugin therefore adds up the blocks' lengths, and asks only if the next
 //! block starts inside the previous one, or if QEMU has handled an event, which every trap is.
 
+mod traps;
+
 use crate::api::{self, Handle, READS_REGISTERS};
 use crate::cpus::running;
 use crate::global::Global;
@@ -11,6 +13,7 @@ use crate::internals::Internals;
 use crate::probe::{Next, PROBE};
 use crate::processes::{Origin, shift_of_next, with_shift};
 use crate::qemu::Qemu;
+use crate::registers::Registers;
 use crate::runtime::GrowingFile;
 use crate::segment::Segment;
 use crate::{HitWriter, Hits};
@@ -24,15 +27,11 @@ use heddle_observe::code_pages::PAGE;
 use heddle_observe::counts::{Executed, SpanCounts};
 use heddle_observe::cursor::Cursor;
 use heddle_observe::hits::{Kind, RawHit};
-use heddle_observe::instructions::{Exit, InstructionSet};
+use heddle_observe::instructions::Exit;
 use heddle_observe::job::{FunctionAt, Goal, Job, NO_FUNCTION, SpanFacts};
 use heddle_observe::races::{Continuation, RaceDetector};
 use heddle_observe::summary::CallList;
-use heddle_observe::trap_log::{self, Logged};
-
-/// The addresses of a Cortex-M's fault status registers.
-const CFSR: u64 = 0xe000_ed28;
-const HFSR: u64 = 0xe000_ed2c;
+use heddle_observe::trap_log;
 
 // SAFETY: only QEMU's callbacks use it.
 pub static BLOCKS: Global<Blocks> = unsafe { Global::new() };
@@ -62,6 +61,7 @@ pub struct Blocks {
     /// The address in the symbol table at which the running CPU's turn has started, or 0 if that is unknown.
     turn_start: u64,
     qemu: Qemu,
+    registers: Option<Registers>,
     tree: CallTree,
     job: Job,
     span: SpanFacts,
@@ -120,6 +120,8 @@ impl Blocks {
             log_offset: None,
             cursor,
             turn_start: job.handover.pc.wrapping_add(job.handover.pc_shift),
+            // The core registers are always stored between two blocks, so QEMU 7.2 needs no help.
+            registers: Registers::new(qemu.access, false).ok(),
             qemu,
             tree,
             next_trap: 0,
@@ -426,6 +428,9 @@ impl Blocks {
             self.cursor.caller_shift = if related == 0 { 0 } else { self.current.shift() };
         }
         let code = if function == NO_FUNCTION { pc } else { pc.wrapping_add(shift) };
+        if self.cursor.exit == Exit::TrapReturn && code == function {
+            self.identify_thread();
+        }
         if !self.tree.enter(&mut self.cursor, code, function, self.icount) || function == NO_FUNCTION {
             return;
         }
@@ -442,6 +447,11 @@ impl Blocks {
         if matches!(&self.job.goal, Goal::Calls(functions) if functions.contains(&function)) {
             self.hits.push(call());
         }
+    }
+
+    fn identify_thread(&mut self) {
+        let set = self.qemu.instruction_set;
+        self.cursor.registers = self.registers.as_mut().map_or(0, |registers| registers.digest(set));
     }
 
     /// Leaves the current segment at the icount that QEMU reports.
@@ -534,7 +544,11 @@ impl Blocks {
                 let addresses = current
                     .resumption(executed.max(0) as usize, is_exception, self.qemu.instruction_set)
                     .unwrap_or([self.turn_start; 2]);
-                self.tree.trap(&mut self.cursor, self.job.resumption(addresses, is_exception));
+                let resumption = self.job.resumption(addresses, is_exception);
+                if self.cursor.stops_at_entry(&resumption) {
+                    self.identify_thread();
+                }
+                self.tree.trap(&mut self.cursor, resumption);
                 // The handler of an exception repeats or skips the instruction.
                 let exact = Continuation::at([hit.pc, current.address_after(executed.max(0) as usize + 1)]);
                 self.enter_handler(hit, if is_exception { exact } else { continuation });
@@ -542,61 +556,6 @@ impl Blocks {
                 continuation = Continuation { addresses: [0; 2], reach: u64::MAX, may_call: true };
             }
         }
-    }
-
-    /// Tells the race detector about a trap.
-    fn enter_handler(&mut self, trap: RawHit, continuation: Continuation) {
-        match &mut self.races {
-            Some(races) if core::mem::take(&mut self.has_returned) => races.chain_handler(self.icount),
-            Some(races) => races.enter_handler(trap, self.icount, continuation),
-            None => {}
-        }
-    }
-
-    /// Handles a trap of the replay log, after which the guest continues at `next_pc`. Returns the trap if it has entered
-    /// one of the guest's handlers.
-    fn trap(&mut self, mut hit: RawHit, logged: Option<Logged>, next_pc: u64) -> Option<RawHit> {
-        // On x86, the log also has an interrupt whenever QEMU only looks at the interrupt controller.
-        let is_unlogged = logged.is_none() && self.trap_log.is_some();
-        if hit.kind == Kind::Interrupt && is_unlogged && self.qemu.instruction_set == InstructionSet::X86 {
-            return None;
-        }
-        let Logged { is_return, is_answered, cause, detail, address, .. } = logged.unwrap_or_default();
-        // QEMU implements the return from a Cortex-M handler as an exception, which may enter the next handler at once.
-        if is_return {
-            self.cursor.exit = Exit::TrapReturn;
-            self.has_returned = true;
-            cause?;
-        }
-        hit.value = cause;
-        hit.bytes = detail;
-        hit.address = address.unwrap_or(0);
-        hit.has_address = address.is_some();
-        if let Some(number) = cause.filter(|_| self.span.is_cortex_m) {
-            let read =
-                |register| if (3..=7).contains(&number) { self.qemu.system_register(register) } else { 0 };
-            hit.value = Some(u64::from(read(HFSR)) << 32 | number);
-            hit.bytes = read(CFSR);
-            if is_return && !matches!(number, 3..=7 | 11 | 12) {
-                hit.kind = Kind::Interrupt;
-                hit.icount = self.icount;
-            }
-        }
-        // QEMU itself handles semihosting and PSCI calls, and then continues with the next instruction.
-        let continues = logged.is_none() && next_pc == self.current.end.get();
-        let is_handled = hit.kind == Kind::Exception
-            && (is_answered || continues || (self.span.is_cortex_m && cause.is_none()));
-        let is_listed = match self.job.goal {
-            Goal::Traps => true,
-            Goal::Exceptions => !is_handled && hit.kind == Kind::Exception,
-            Goal::Handlers => !is_handled,
-            _ => false,
-        };
-        if is_listed {
-            self.lists_call = true;
-            self.hits.push(with_shift(RawHit { related: if is_handled { 0 } else { next_pc }, ..hit }));
-        }
-        (!is_handled).then_some(hit)
     }
 }
 

@@ -17,6 +17,8 @@ use core::ffi::{CStr, c_char, c_int};
 use core::mem::transmute;
 use core::slice::from_raw_parts;
 use core::sync::atomic::{AtomicUsize, Ordering};
+use heddle_observe::entries::register_digest;
+use heddle_observe::hits;
 use heddle_observe::instructions::InstructionSet;
 
 /// The values of `gdb_read_register` in the class of a CPU.
@@ -121,6 +123,23 @@ impl Registers {
             Access::Internal(internals) => self.read_of(internals.running_cpu(), number as c_int),
             Access::Public(api) => api.register(number),
         }
+    }
+
+    /// Returns the [digest](register_digest) of the running CPU's general registers.
+    pub fn digest(&mut self, set: InstructionSet) -> u64 {
+        if set == InstructionSet::Other {
+            return 0;
+        }
+        // A trap changes the stack pointer, except on RISC-V.
+        let (count, stack_pointer) = match (set, self.read(0).len()) {
+            (InstructionSet::X86, 8) => (16, Some(7)),
+            (InstructionSet::X86, _) => (8, Some(4)),
+            (InstructionSet::Arm, 8) => (31, None),
+            (InstructionSet::Arm, _) => (13, None),
+            _ => (32, None),
+        };
+        let numbers = (0..count).filter(|number| Some(*number) != stack_pointer);
+        register_digest(numbers.map(|number| hits::number(self.read(number), false)))
     }
 
     /// Lists the registers of the running CPU. Of Arm's system registers, QEMU 7.2 lists only those in `arm_system`.

@@ -250,7 +250,7 @@ impl Searcher<'_> {
                 let earlier = handover.insert(self.handover(bounds).await?);
                 if doubtful
                     .iter()
-                    .any(|&[function, lacks_caller]| lacks_caller != 0 || earlier.may_restart(function))
+                    .any(|&[function, lacks_caller]| lacks_caller != 0 || earlier.may_resume(function))
                 {
                     continue;
                 }

@@ -6,6 +6,7 @@ use heddle_observe::call_tree::{CallTree, Switch};
 use heddle_observe::code_pages::PAGE;
 use heddle_observe::counts::{Executed, SpanCounts};
 use heddle_observe::cursor::Cursor;
+use heddle_observe::entries::register_digest;
 use heddle_observe::hits::{Kind, RawHit};
 use heddle_observe::instructions::{Exit, InstructionSet};
 use heddle_observe::job::{FunctionAt, Goal, Job, NO_FUNCTION};
@@ -212,6 +213,10 @@ impl Profiler {
             cursor.exit = exit;
             icount += u64::from(block.instructions);
         }
+        // Only the interpreter returns from a handler, and it reports each block at once.
+        if cursor.exit == Exit::TrapReturn {
+            cursor.registers = identify_thread(machine);
+        }
         self.tree.add(&mut cursor, counted, icount);
         self.harts[hart] = (cursor, end_before(self, blocks.len()));
         icount
@@ -263,6 +268,10 @@ impl Profiler {
 #[inline(always)]
 fn slot(code: u64) -> usize {
     (code as usize / 2) % CACHE_ENTRIES
+}
+
+fn identify_thread(machine: &Machine) -> u64 {
+    register_digest(machine.hart().x[..32].iter().copied())
 }
 
 /// Splits a block before the first instruction at or after `boundary`.
@@ -336,6 +345,7 @@ impl Observer for Profiler {
         let (cursor, end) = &mut self.harts[hart];
         // The handler of an exception repeats or skips the instruction.
         let addresses = [pc, if is_interrupt { pc } else { *end }].map(|pc| pc.wrapping_add(shift));
+        cursor.registers = identify_thread(machine);
         self.tree.trap(cursor, self.job.resumption(addresses, !is_interrupt));
         self.shifts.clear();
     }

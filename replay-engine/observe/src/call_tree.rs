@@ -1,6 +1,6 @@
 //! Follows the call stack of each CPU through its sequence of basic blocks, and counts instructions by stack.
 //!
-//! The tree needs neither registers nor memory: it applies the [rules](heddle_stacks) to each block's exit. If a
+//! The stacks need neither registers nor memory: the tree applies the [rules](heddle_stacks) to each block's exit. If a
 //! return finds no caller, the guest has switched threads, and the tree continues at the latest stack of that function.
 //!
 //! If the guest's tasks are known, the tree receives each [`Switch`] instead, and keeps one stack for each task. A
@@ -84,7 +84,7 @@ impl CallTree {
 
     /// Continues after an earlier span. Returns the cursors of the CPUs that have run there.
     pub fn take_over(&mut self, handover: &Handover) -> BTreeMap<u8, Cursor> {
-        self.entries.restarts.clone_from(&handover.restarts);
+        self.entries.stopped.clone_from(&handover.stopped);
         let decode = |words: &[u64; 7]| {
             let [cpu, function, history, is_in_stub, entered_from, entered_before, caller_shift] = *words;
             let mut cursor = Cursor::new(cpu as u32, false);
@@ -111,7 +111,7 @@ impl CallTree {
                 .iter()
                 .map(|(function, lacks_caller)| [*function, u64::from(*lacks_caller)])
                 .collect(),
-            handover: Handover { restarts: self.entries.restarts.clone(), cursors, ..Handover::default() },
+            handover: Handover { stopped: self.entries.stopped.clone(), cursors, ..Handover::default() },
             ..SpanCounts::default()
         }
     }
@@ -122,8 +122,8 @@ impl CallTree {
         if cursor.exit == Exit::Trap {
             return;
         }
-        if resumption.is_entry && cursor.exit != Exit::TrapReturn {
-            self.entries.stop(stays.then_some(cursor.function), resumption.addresses);
+        if cursor.stops_at_entry(&resumption) {
+            self.entries.stop(stays.then_some(cursor.function), resumption.addresses, cursor.registers);
         }
         cursor.is_loading |=
             resumption.is_exception && (cursor.exit == Exit::Call || (stays && cursor.is_in_stub));
@@ -179,7 +179,9 @@ impl CallTree {
         if exit != Exit::TrapReturn {
             return is_call;
         }
-        self.entries.resume(pc, function, core::mem::take(&mut cursor.is_loading)).unwrap_or(is_call)
+        self.entries
+            .resume(pc, function, cursor.registers, core::mem::take(&mut cursor.is_loading))
+            .unwrap_or(is_call)
     }
 
     /// Takes the nodes out of the tree, and adds the ends of the stacks.

@@ -1,5 +1,6 @@
 //! The position of a CPU in the [call tree](crate::call_tree), and the way in which it has got there.
 
+use crate::entries::Resumption;
 use crate::job::NO_FUNCTION;
 use heddle_stacks::{DEPTH_MAX, Exit, History, Transfer};
 
@@ -18,6 +19,9 @@ pub struct Cursor {
     pub function: u64,
     /// The shift of the last result of [`Cursor::call_site`], which only QEMU's plugin keeps.
     pub caller_shift: u64,
+    /// The [digest](crate::entries::register_digest) of the registers. The emulator sets it for a trap that
+    /// [stops at an entry](Cursor::stops_at_entry), and for a handler's return to one.
+    pub registers: u64,
     /// The numbers from the last switch, or else the CPU's own number.
     pub(super) task: u32,
     pub(super) group: u32,
@@ -66,6 +70,7 @@ impl Cursor {
             may_lack_caller: !is_at_power_on,
             is_loading: false,
             caller_shift: 0,
+            registers: 0,
         }
     }
 
@@ -73,6 +78,15 @@ impl Cursor {
     #[inline(always)]
     pub fn continues_in(&self, function: u64) -> bool {
         self.exit == Exit::Jump && self.function == function
+    }
+
+    /// Returns whether a trap after the last block may stop the thread at the first instruction of a function.
+    pub fn stops_at_entry(&self, resumption: &Resumption) -> bool {
+        match self.exit {
+            Exit::Trap | Exit::TrapReturn => false,
+            Exit::Call => resumption.is_entry || resumption.addresses == [0; 2],
+            _ => resumption.is_entry,
+        }
     }
 
     /// Returns the address after the call or jump that leads to the next block, or 0 if a trap does. `end` is the address

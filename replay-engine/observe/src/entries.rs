@@ -1,7 +1,8 @@
 //! Decides whether a handler's return to the first instruction of a function is a call.
 //!
 //! It is one if the trap came between the call and that instruction. It is not if the instruction has faulted, or if a
-//! loop starts there. Call stacks cannot tell these apart, because the handler may resume another thread.
+//! loop starts there. Call stacks cannot tell these apart, because the handler may resume another thread. Threads
+//! that have stopped at the same instruction are told apart by their [registers](register_digest).
 //!
 //! The trap may also precede the span. The function is then *doubtful*, and a search for its calls repeats the span with
 //! the [`Handover`] of the previous one.
@@ -24,13 +25,21 @@ pub struct Resumption {
     pub is_exception: bool,
 }
 
-/// The threads that traps have stopped at the first instruction of a function.
+/// The threads that traps have stopped at the first instruction of a function. Each has its two
+/// [addresses](Resumption::addresses) and its [`register_digest`], and the oldest comes first.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoppedThreads {
+    /// The threads that are already in that function.
+    restarts: Vec<[u64; 3]>,
+    /// The threads that are calling it.
+    calls: Vec<[u64; 3]>,
+}
+
+/// The stopped threads, and the resumptions that they do not explain.
 #[derive(Default)]
 pub struct Entries {
-    /// The [addresses](Resumption::addresses) of the threads that are already in that function, oldest first.
-    pub restarts: Vec<[u64; 2]>,
-    /// The same for the threads that are calling it.
-    calls: Vec<[u64; 2]>,
+    /// The threads that have not been resumed.
+    pub stopped: StoppedThreads,
     /// The doubtful functions. The value is true if a caller is unknown, and false if only the trap is.
     pub doubtful: BTreeMap<u64, bool>,
 }
@@ -38,8 +47,8 @@ pub struct Entries {
 /// The state at the end of a span on which the next span's first calls depend.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Handover {
-    /// The value of [`Entries::restarts`].
-    pub restarts: Vec<[u64; 2]>,
+    /// The value of [`Entries::stopped`].
+    pub stopped: StoppedThreads,
     /// The encoded cursor of each CPU that has run, which starts with the CPU and its function.
     pub cursors: Vec<[u64; 7]>,
     /// The address of the next instruction, which QEMU does not reveal before an interrupt.
@@ -48,44 +57,68 @@ pub struct Handover {
     pub pc_shift: u64,
 }
 
+/// Identifies a stopped thread by the values of the registers that entering a handler leaves unchanged.
+pub fn register_digest(values: impl IntoIterator<Item = u64>) -> u64 {
+    values
+        .into_iter()
+        .fold(0, |digest, value| (digest.rotate_left(29) ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15))
+}
+
+/// Removes the latest thread that `is_wanted`. Returns whether there was one.
+fn remove(threads: &mut Vec<[u64; 3]>, is_wanted: impl Fn(&[u64; 3]) -> bool) -> bool {
+    threads.iter().rposition(is_wanted).map(|index| threads.remove(index)).is_some()
+}
+
 impl Entries {
     /// Notes a trap that has stopped a thread in `function`, or during its call if that is `None`.
-    pub fn stop(&mut self, function: Option<u64>, addresses: [u64; 2]) {
-        let list = if function == Some(addresses[0]) { &mut self.restarts } else { &mut self.calls };
+    pub fn stop(&mut self, function: Option<u64>, [first, second]: [u64; 2], registers: u64) {
+        let StoppedThreads { restarts, calls } = &mut self.stopped;
+        let list = if function == Some(first) { restarts } else { calls };
         if list.len() == THREADS_MAX {
             list.remove(0);
         }
-        list.push(addresses);
+        list.push([first, second, registers]);
     }
 
     /// Notes that a handler returns to `pc` in `function`. Returns whether this is a call, if `pc` starts that function.
     /// `is_loading` is set if the CPU's last trap was a call's fault, whose target may be unknown.
     #[inline(never)]
-    pub fn resume(&mut self, pc: u64, function: u64, is_loading: bool) -> Option<bool> {
-        let remove = |list: &mut Vec<[u64; 2]>| {
-            let index = list.iter().rposition(|addresses| addresses[usize::from(pc != function)] == pc);
-            index.map(|index| list.remove(index)).is_some()
-        };
-        // A call comes first, because a thread with a restart may turn out to continue elsewhere.
-        let is_call = remove(&mut self.calls) || is_loading;
-        let is_restart = !is_call && remove(&mut self.restarts);
-        if pc == function && !is_call && !is_restart {
-            self.doubtful.entry(function).or_default();
+    pub fn resume(&mut self, pc: u64, function: u64, registers: u64, is_loading: bool) -> Option<bool> {
+        let StoppedThreads { restarts, calls } = &mut self.stopped;
+        if pc == function {
+            let is_same_thread =
+                |&[first, _, digest]: &[u64; 3]| [pc, 0].contains(&first) && digest == registers;
+            if remove(calls, is_same_thread) {
+                return Some(true);
+            }
+            if remove(restarts, is_same_thread) {
+                return Some(false);
+            }
+            if !is_loading {
+                self.doubtful.entry(function).or_default();
+            }
         }
-        (pc == function).then_some(!is_restart)
+        // The handler may have changed a register. A call comes first, because a thread with a restart may turn out to
+        // continue elsewhere.
+        let may_be_same_thread = |thread: &[u64; 3]| thread[usize::from(pc != function)] == pc;
+        let is_call =
+            remove(calls, may_be_same_thread) || is_loading || !remove(restarts, may_be_same_thread);
+        (pc == function).then_some(is_call)
     }
 }
 
 impl Handover {
     /// Returns whether a thread may have stopped at the first instruction of `function`.
-    pub fn may_restart(&self, function: u64) -> bool {
-        self.restarts.iter().any(|[start, _]| *start == function)
+    pub fn may_resume(&self, function: u64) -> bool {
+        let StoppedThreads { restarts, calls } = &self.stopped;
+        restarts.iter().chain(calls).any(|[first, ..]| [function, 0].contains(first))
             || self.cursors.iter().any(|[_, running, ..]| *running == function)
     }
 
     /// Appends the encoded handover to `words`.
     pub fn encode(&self, words: &mut Vec<u64>) {
-        push_list(words, &self.restarts);
+        push_list(words, &self.stopped.restarts);
+        push_list(words, &self.stopped.calls);
         push_list(words, &self.cursors);
         words.extend([self.pc, self.pc_shift]);
     }
@@ -93,7 +126,10 @@ impl Handover {
     /// Splits the result of [`Handover::encode`] off the start of `words`.
     pub fn decode(words: &mut &[u64]) -> Option<Handover> {
         Some(Handover {
-            restarts: split_list(words)?.to_vec(),
+            stopped: StoppedThreads {
+                restarts: split_list(words)?.to_vec(),
+                calls: split_list(words)?.to_vec(),
+            },
             cursors: split_list(words)?.to_vec(),
             pc: *words.split_off_first()?,
             pc_shift: *words.split_off_first()?,
@@ -167,5 +203,30 @@ mod tests {
             assert_eq!([first, second].concat(), [108, 112, 116], "cut at {cut}");
         }
         assert_eq!(repeated, [1, 2, 5, 6, 8, 9, 10, 11, 12]);
+    }
+
+    #[test]
+    fn threads_at_the_same_entry_are_told_apart_in_any_order() {
+        // Each thread has the function that it is in, the address at which it continues, and its registers.
+        let threads = [(Some(200), 200, 1), (None, 200, 2), (Some(200), 200, 3), (None, 0, 4)];
+        for order in [[0, 1, 2, 3], [3, 2, 1, 0], [2, 0, 3, 1], [1, 3, 0, 2]] {
+            let mut entries = Entries::default();
+            for (function, pc, registers) in threads {
+                entries.stop(function, [pc; 2], registers);
+            }
+            for (function, _, registers) in order.map(|index| threads[index]) {
+                assert_eq!(entries.resume(200, 200, registers, false), Some(function.is_none()), "{order:?}");
+            }
+            assert!(entries.doubtful.is_empty());
+        }
+    }
+
+    #[test]
+    fn handler_that_changes_a_register_adds_no_call() {
+        let mut entries = Entries::default();
+        entries.stop(Some(200), [200, 204], 1);
+        assert_eq!(entries.resume(200, 200, 2, false), Some(false));
+        // The thread may also be one that has stopped before the span.
+        assert!(entries.doubtful.contains_key(&200));
     }
 }

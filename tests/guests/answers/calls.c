@@ -6,11 +6,23 @@ volatile unsigned ticks;
 
 void on_fault(void) {}
 
+#ifdef SHORT_TURNS
+#define CALLS 3000
+
+// The ticks are so frequent and irregular that both threads often stop at the same instruction.
+void on_tick(void) {
+    ticks = ticks * 1664525 + 1013904223;
+    REGISTER(0x2004000) = REGISTER(0x200bff8) + SHORT_TURNS + (ticks >> 16) % (SHORT_TURNS / 2 + 1);
+}
+#else
+#define CALLS 30000
+
 // The delay varies, so that the ticks interrupt different instructions.
 void on_tick(void) {
     acknowledge_timer();
     for (volatile unsigned left = 500 + ticks++ % 7; left; left--) {}
 }
+#endif
 
 FUNCTION unsigned mix(unsigned number) { return number * number + 1; }
 
@@ -30,7 +42,7 @@ void (*volatile targets[])(unsigned, volatile unsigned *) = { skip, count_down }
 #endif
 
 FUNCTION void work(unsigned first) {
-    for (unsigned number = first; number < first + 30000; number++) {
+    for (unsigned number = first; number < first + CALLS; number++) {
         volatile unsigned left = 1 + indirect(number) % 4;
         count_down(number, &left);
     }
@@ -42,7 +54,7 @@ FUNCTION void work(unsigned first) {
 volatile int is_done;
 
 static void second_thread(void) {
-    work(30000);
+    work(CALLS);
     for (is_done = 1;;) {}
 }
 
@@ -56,7 +68,7 @@ void run(void) {
 void run(void) {
     start_timer();
     work(0);
-    work(30000);
+    work(CALLS);
     finish();
 }
 #endif

@@ -26,6 +26,24 @@ fn calls_of_preempted_threads() {
 }
 
 #[test]
+fn threads_that_stop_at_the_same_entry_keep_their_calls() {
+    // A turn is hardly longer than the end of the handler.
+    for (board, ticks) in [(BUILTIN, 3), (RISCV64, 15)] {
+        let Some(guest) = Guest::new(board) else { continue };
+        guest.record(&format!("{} -DTHREADS -DSHORT_TURNS={ticks}", sources("calls.c")));
+        guest.heddle("index guest --snapshots 10").expect(0);
+        for spans in [1, 11] {
+            let hits = guest.hits(&format!("calls count_down --print number --spans {spans}"));
+            let numbers = hits.iter().map(|hit| hit["values"]["number"].as_u64().unwrap());
+            let (first, second): (Vec<u64>, Vec<u64>) = numbers.partition(|number| *number < 3000);
+            let calls = [first, second].concat();
+            assert_eq!(calls.iter().zip(0..).find(|(number, index)| *number != index), None);
+            assert_eq!(calls.len(), 6000);
+        }
+    }
+}
+
+#[test]
 fn calls_through_a_retpoline() {
     check(X86_64, "-mindirect-branch=thunk -fcf-protection=none");
 }
