@@ -176,6 +176,31 @@ pub async fn profile(
     }
 }
 
+/// Fails if `search`, `--after` or `--before` has an unknown name or an invalid expression. This needs no replay, so a
+/// typo can be reported before the recording is indexed.
+pub async fn check_names(
+    cluster: &Cluster,
+    recording: &Recording,
+    search: Option<&Search>,
+    positions: [&Option<PositionArg>; 2],
+    symbol_files: &[SymbolFile],
+) -> Result<()> {
+    let functions = positions.into_iter().flatten().filter_map(|position| match position {
+        PositionArg::Function(name) => Some(Search::first(function_or_line(name))),
+        _ => None,
+    });
+    for search in search.cloned().into_iter().chain(functions) {
+        let query = Query { question: Question::Search(search), symbol_files: symbol_files.to_vec() };
+        let empty = v1::QueryTarget { before_icount: Some(0), ..whole(recording.id()) };
+        first_hit(start(cluster, query, vec![empty], None)?).await?;
+    }
+    Ok(())
+}
+
+fn function_or_line(name: &str) -> Subject {
+    if split_line(name).is_some() { Subject::code(name) } else { Subject::Calls(name.into()) }
+}
+
 /// Resolves `--after` and `--before` in one recording.
 pub async fn target(
     cluster: &Cluster,
@@ -219,10 +244,10 @@ async fn resolve(
         PositionArg::Text(text) => {
             (Subject::Console(text.clone()), format!("prints {text:?} on its console"))
         }
-        PositionArg::Function(line) if split_line(line).is_some() => {
-            (Subject::code(line), format!("reaches {line}"))
+        PositionArg::Function(name) => {
+            let verb = if split_line(name).is_some() { "reaches" } else { "calls" };
+            (function_or_line(name), format!("{verb} {name}"))
         }
-        PositionArg::Function(name) => (Subject::Calls(name.clone()), format!("calls {name}")),
         _ => return local_replay::icount(cluster, recording, position).await,
     };
     let question = Question::Search(Search::first(subject));

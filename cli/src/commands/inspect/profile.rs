@@ -106,6 +106,9 @@ pub async fn run(cluster: &Cluster, command: args::Profile, format: Format) -> R
     let mut profiles = vec![];
     let range = [&command.after, &command.before];
     for recording in &recordings {
+        queries::check_names(cluster, recording, None, range, &symbol_files).await?;
+    }
+    for recording in &recordings {
         let ask = async |indexing: &mut _| {
             *indexing = queries::index_on_first_use(cluster, recording, command.spans, true, format).await;
             let target = queries::target(cluster, recording, range, &symbol_files, command.spans).await?;

@@ -14,9 +14,9 @@ use crate::work::batch::with_events;
 use crate::work::locate::{self, Point};
 use crate::work::queries::{self, Notes};
 use anyhow::Result;
+use heddle_proto::RecordingId;
 use heddle_proto::query::{HitKind, MemoryBase, SymbolFile};
-use heddle_proto::question::{Answer, Match, Query, Question, Search, Subject};
-use heddle_proto::{RecordingId, v1};
+use heddle_proto::question::{Answer, Match, Query, Question, Subject};
 use std::collections::HashMap;
 
 const MOVED: &str =
@@ -62,9 +62,10 @@ async fn ask(
     };
     let symbol_files = store_symbol_files(cluster, &command.symbols, &recordings).await?;
     let is_selection = command.selector.is_some();
+    let range = [&command.after, &command.before];
     // The recordings of a selection are replayed in parallel anyway.
     if !is_selection && !matches!(search.subject, Subject::Console(_)) {
-        check_names(cluster, &recordings[0], &search, &symbol_files).await?;
+        queries::check_names(cluster, &recordings[0], Some(&search), range, &symbol_files).await?;
         let is_forward = !search.is_backward;
         *indexing =
             queries::index_on_first_use(cluster, &recordings[0], command.spans, is_forward, format).await;
@@ -72,15 +73,7 @@ async fn ask(
     let mut failures = Failures { continues: is_selection, count: 0, exit_code: OK };
     let mut targets = vec![];
     for recording in &recordings {
-        match queries::target(
-            cluster,
-            recording,
-            [&command.after, &command.before],
-            &symbol_files,
-            command.spans,
-        )
-        .await
-        {
+        match queries::target(cluster, recording, range, &symbol_files, command.spans).await {
             Ok(target) => targets.push(target),
             Err(error) => failures.add(recording, error)?,
         }
@@ -180,17 +173,4 @@ async fn ask(
             Err(coded(failures.exit_code, text))
         }
     }
-}
-
-/// Fails if the search has an unknown name or an invalid expression, so that a typo is reported before the recording is
-/// indexed.
-async fn check_names(
-    cluster: &Cluster,
-    recording: &Recording,
-    search: &Search,
-    symbol_files: &[SymbolFile],
-) -> Result<()> {
-    let query = Query { question: Question::Search(search.clone()), symbol_files: symbol_files.to_vec() };
-    let empty = v1::QueryTarget { before_icount: Some(0), ..queries::whole(recording.id()) };
-    queries::first_hit(queries::start(cluster, query, vec![empty], None)?).await.map(drop)
 }

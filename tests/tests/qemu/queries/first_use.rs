@@ -39,6 +39,22 @@ fn closed_pipe_does_not_abandon_the_index_job() {
 }
 
 #[test]
+fn typo_is_reported_before_indexing() {
+    let workspace = workspace();
+    workspace.record("guest");
+    for line in [
+        "query guest calls paly",
+        "query guest calls add --after paly",
+        "query guest calls add --after play --before paly",
+        "profile guest --before paly",
+    ] {
+        let output = workspace.heddle(line);
+        assert!(output.code != 0 && output.err.contains("paly"), "{line}: {}", output.err);
+        assert!(!output.err.contains("adding snapshots"), "{line}: {}", output.err);
+    }
+}
+
+#[test]
 fn first_query_has_every_hit_once() {
     let workspace = workspace();
     // Each snapshot interrupts a call of `play`.
