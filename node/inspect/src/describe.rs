@@ -47,6 +47,13 @@ impl Describer {
         }
     }
 
+    /// Like [`Describer::frame`] for the start of a function or handler, even if another function was inlined there.
+    fn entry_frame(&mut self, pc: u64, code: u64) -> Frame {
+        let frame = self.frame(pc, code);
+        let outermost = frame.inlined.then(|| self.symbols.table.frames(code).pop()).flatten();
+        Frame { pc: Hex(pc), ..outermost.unwrap_or(frame) }
+    }
+
     pub(crate) fn describe(&mut self, raw: RawHit) -> Hit {
         let kind = match raw.kind {
             Kind::Read => HitKind::Read,
@@ -67,14 +74,8 @@ impl Describer {
         let related = Some(raw.related).filter(|address| *address != 0);
         match kind {
             HitKind::Call => {
-                // The first instruction of a function may belong to a function that was inlined into it.
-                if raw.kind == Kind::Call && hit.at.as_ref().is_some_and(|at| at.inlined) {
-                    hit.at = self
-                        .symbols
-                        .table
-                        .frames(raw.code())
-                        .pop()
-                        .map(|frame| Frame { pc: Hex(raw.pc), ..frame });
+                if raw.kind == Kind::Call {
+                    hit.at = Some(self.entry_frame(raw.pc, raw.code()));
                 }
                 hit.related = related.map(|after_call| {
                     self.frame(after_call, (after_call - 1).wrapping_add(raw.related_shift))
@@ -83,7 +84,7 @@ impl Describer {
                 hit.related.take_if(|caller| caller.function.as_deref().is_some_and(is_thunk));
             }
             HitKind::Interrupt | HitKind::Exception => {
-                hit.related = related.map(|handler| self.frame(handler, handler));
+                hit.related = related.map(|handler| self.entry_frame(handler, handler));
                 let cause = trap_cause::explain(&self.board, &raw);
                 hit.text = cause.text;
                 hit.value = cause.value.map(Hex);

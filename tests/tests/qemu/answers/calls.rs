@@ -71,6 +71,16 @@ fn first_instruction_that_runs_twice_is_one_call() {
 }
 
 #[test]
+fn handler_that_starts_with_inlined_code_keeps_its_name() {
+    const SOURCE: &str = r#"static inline void skip(void) { asm("csrr t0, mepc; addi t0, t0, 4; csrw mepc, t0; mret"); }
+        __attribute__((aligned(4))) void handler(void) { skip(); }
+        void run(void) { asm("csrw mtvec, %0; ecall" : : "r"(handler) : "t0"); finish(); }"#;
+    let Some(guest) = Guest::running(RISCV64, SOURCE) else { return };
+    let traps = guest.heddle("query guest traps").expect(0).out;
+    assert!(traps.contains("handled by handler at"), "{traps}");
+}
+
+#[test]
 fn branch_targets_are_those_of_the_assembler() {
     for (board, set, mode, branches) in [
         (X86_64, InstructionSet::X86, "", "jmp;jne;call"),
