@@ -81,8 +81,8 @@ impl Summary {
     fn recordings(&self) -> String {
         let count = self.recorded().count();
         if self.guests.is_empty() {
-            return "heddle: the command started no guest through a stand-in; if it starts QEMU by its path, name that path \
-                    with --qemu"
+            return "heddle: the command started no guest through a stand-in; either QEMU rejected its options, or \
+                    the command starts QEMU by a path that you must name with --qemu"
                 .into();
         }
         let headline = format!("heddle: recorded {count} of {}", counted(self.guests.len(), "guest"));
