@@ -31,6 +31,7 @@ fn modules_and_firmware_tables_are_stored() {
     record.current_dir(&dir).args(line.split_whitespace()).arg("first a=1,,2,second");
     let recorded = run(&mut record, b"").expect(0);
     assert!(recorded.err.contains("rng-builtin"), "{}", recorded.err);
+    assert!(recorded.err.contains("instead of its modules' paths"), "{}", recorded.err);
     drop(dir);
     for output in [recorded, heddle.heddle(&["replay", "o", "--console"]).expect(0)] {
         assert!(output.out.contains(" a=1,2|second module\n"), "{}", output.out);

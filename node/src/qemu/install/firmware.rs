@@ -6,6 +6,7 @@
 mod similar;
 mod trial;
 
+pub(crate) use similar::is_multiboot;
 pub use trial::MachineError;
 
 use crate::files::input_file;

@@ -6,7 +6,7 @@ use crate::qemu::doctor::SEVERAL_CPUS;
 use crate::qemu::doctor::first_use::{admit, ensure_works};
 use crate::qemu::doctor::results::ensure_supported;
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::install::firmware::SearchPath;
+use crate::qemu::install::firmware::{SearchPath, is_multiboot};
 use crate::qemu::install::topology;
 use crate::qemu::process::device_log::{NO_FUNCTIONS, cannot_drive, driven_devices};
 use crate::qemu::process::host_access::check_semihosting;
@@ -104,7 +104,8 @@ pub fn plan(command: &[String], options: PlanOptions) -> Result<Planned> {
             return Err(MissingFile { path: dir.into(), reason }.into());
         }
     }
-    if matches!(build.arch.as_str(), "x86_64" | "i386") {
+    let is_x86 = matches!(build.arch.as_str(), "x86_64" | "i386");
+    if is_x86 {
         plan.split_modules(Path::exists);
     }
     resolve_files(&build, &mut plan)?;
@@ -117,6 +118,10 @@ pub fn plan(command: &[String], options: PlanOptions) -> Result<Planned> {
             .any(|pair| pair == ["-kernel", &placeholder] || pair == ["-bios", &placeholder])
         {
             input_file::validate_program(path)?;
+            if is_x86 && plan.arguments.contains(&"-initrd".into()) && is_multiboot(path) {
+                plan.notes
+                    .push("-initrd: the guest sees names such as file1 instead of its modules' paths".into());
+            }
         }
     }
     plan.disks.iter().try_for_each(ensure_raw_or_qcow2)?;

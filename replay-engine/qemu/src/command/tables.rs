@@ -67,8 +67,6 @@ impl Plan {
             }
             if !modules.is_empty() {
                 self.arguments[at] = modules.join(",");
-                self.notes
-                    .push("-initrd: the guest sees names such as file0 instead of its modules' paths".into());
             }
         }
     }

@@ -66,6 +66,11 @@ fn kernel_format(path: &Path) -> Option<[bool; 3]> {
     ])
 }
 
+/// Returns whether an x86 machine starts this kernel with its multiboot loader.
+pub(crate) fn is_multiboot(kernel: &Path) -> bool {
+    matches!(kernel_format(kernel), Some([false, _, true]))
+}
+
 /// Returns the names of the firmware files of the machine with this key, if they are cached.
 pub(super) fn get(key: Hash) -> Option<BTreeSet<String>> {
     cache::read(&cache::directory(DIRECTORY)?.join(key.to_string()))

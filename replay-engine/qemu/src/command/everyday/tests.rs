@@ -102,9 +102,7 @@ fn splits_multiboot_modules_unless_the_text_names_a_file() {
     let mut plan = plan_arm("-initrd a+x=1,,2,b -kernel k", PlanMode::Strict).unwrap();
     plan.split_modules(|_| true);
     assert_eq!(plan.files, ["a x=1,,2,b", "k"].map(PathBuf::from));
-    let notes = plan.notes.len();
     plan.split_modules(|_| false);
-    assert!(matches!(&plan.notes[notes..], [note] if note.contains("file0")), "{:?}", plan.notes);
     assert_eq!(plan.files, ["a", "k", "b"].map(PathBuf::from));
     assert_eq!(plan.arguments[1], "{file:0} x=1,,2,{file:2}");
     check(&plan.arguments).unwrap();
