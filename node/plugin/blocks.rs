@@ -26,6 +26,7 @@ use heddle_observe::call_tree::CallTree;
 use heddle_observe::code_pages::PAGE;
 use heddle_observe::counts::{Executed, SpanCounts};
 use heddle_observe::cursor::Cursor;
+use heddle_observe::entries::UNKNOWN_REGISTERS;
 use heddle_observe::hits::{Kind, RawHit};
 use heddle_observe::instructions::Exit;
 use heddle_observe::job::{FunctionAt, Goal, Job, NO_FUNCTION, SpanFacts};
@@ -428,7 +429,7 @@ impl Blocks {
             self.cursor.caller_shift = if related == 0 { 0 } else { self.current.shift() };
         }
         let code = if function == NO_FUNCTION { pc } else { pc.wrapping_add(shift) };
-        if self.cursor.exit == Exit::TrapReturn && code == function {
+        if self.cursor.exit == Exit::TrapReturn && self.tree.has_stopped_threads() {
             self.identify_thread();
         }
         if !self.tree.enter(&mut self.cursor, code, function, self.icount) || function == NO_FUNCTION {
@@ -450,8 +451,9 @@ impl Blocks {
     }
 
     fn identify_thread(&mut self) {
-        let set = self.qemu.instruction_set;
-        self.cursor.registers = self.registers.as_mut().map_or(0, |registers| registers.digest(set));
+        let digest =
+            |registers: &mut Registers| registers.digest(self.qemu.instruction_set, self.span.is_cortex_m);
+        self.cursor.registers = self.registers.as_mut().map_or(UNKNOWN_REGISTERS, digest);
     }
 
     /// Leaves the current segment at the icount that QEMU reports.

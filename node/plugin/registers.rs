@@ -17,7 +17,7 @@ use core::ffi::{CStr, c_char, c_int};
 use core::mem::transmute;
 use core::slice::from_raw_parts;
 use core::sync::atomic::{AtomicUsize, Ordering};
-use heddle_observe::entries::register_digest;
+use heddle_observe::entries::{UNKNOWN_REGISTERS, register_digest};
 use heddle_observe::hits;
 use heddle_observe::instructions::InstructionSet;
 
@@ -126,19 +126,23 @@ impl Registers {
     }
 
     /// Returns the [digest](register_digest) of the running CPU's general registers.
-    pub fn digest(&mut self, set: InstructionSet) -> u64 {
+    pub fn digest(&mut self, set: InstructionSet, is_cortex_m: bool) -> u64 {
         if set == InstructionSet::Other {
-            return 0;
+            return UNKNOWN_REGISTERS;
         }
         // A trap changes the stack pointer, except on RISC-V.
-        let (count, stack_pointer) = match (set, self.read(0).len()) {
-            (InstructionSet::X86, 8) => (16, Some(7)),
-            (InstructionSet::X86, _) => (8, Some(4)),
-            (InstructionSet::Arm, 8) => (31, None),
-            (InstructionSet::Arm, _) => (13, None),
-            _ => (32, None),
+        let (numbers, stack_pointer) = match (set, self.read(0).len()) {
+            (_, 0) => return UNKNOWN_REGISTERS,
+            (InstructionSet::X86, 8) => (0..16, Some(7)),
+            (InstructionSet::X86, _) => (0..8, Some(4)),
+            // Armv8-M may clear the registers that it has pushed.
+            _ if is_cortex_m => (4..12, None),
+            (InstructionSet::Arm, 8) => (0..31, None),
+            // An FIQ has its own copies of the others.
+            (InstructionSet::Arm, _) => (0..8, None),
+            _ => (0..32, None),
         };
-        let numbers = (0..count).filter(|number| Some(*number) != stack_pointer);
+        let numbers = numbers.filter(|number| Some(*number) != stack_pointer);
         register_digest(numbers.map(|number| hits::number(self.read(number), false)))
     }
 

@@ -250,7 +250,7 @@ impl Searcher<'_> {
                 let earlier = handover.insert(self.handover(bounds).await?);
                 if doubtful
                     .iter()
-                    .any(|&[function, lacks_caller]| lacks_caller != 0 || earlier.may_resume(function))
+                    .any(|&[function, must_repeat]| must_repeat != 0 || earlier.may_resume(function))
                 {
                     continue;
                 }

@@ -109,7 +109,7 @@ impl CallTree {
                 .entries
                 .doubtful
                 .iter()
-                .map(|(function, lacks_caller)| [*function, u64::from(*lacks_caller)])
+                .map(|(function, must_repeat)| [*function, u64::from(*must_repeat)])
                 .collect(),
             handover: Handover { stopped: self.entries.stopped.clone(), cursors, ..Handover::default() },
             ..SpanCounts::default()
@@ -123,11 +123,17 @@ impl CallTree {
             return;
         }
         if cursor.stops_at_entry(&resumption) {
-            self.entries.stop(stays.then_some(cursor.function), resumption.addresses, cursor.registers);
+            let [first, second] = resumption.addresses;
+            let addresses = [if resumption.is_near_entry { first } else { 0 }, second];
+            self.entries.stop(stays.then_some(cursor.function), addresses, cursor.registers);
         }
-        cursor.is_loading |=
-            resumption.is_exception && (cursor.exit == Exit::Call || (stays && cursor.is_in_stub));
+        cursor.is_loading |= resumption.is_exception && cursor.is_calling();
         cursor.interrupted = core::mem::replace(&mut cursor.exit, Exit::Trap);
+    }
+
+    /// Returns whether a handler may return to a thread that it has stopped near the entry of a function.
+    pub fn has_stopped_threads(&self) -> bool {
+        !self.entries.stopped.is_empty()
     }
 
     /// Announces a switch. It takes effect when [`CallTree::add`] reaches its icount.

@@ -100,7 +100,7 @@ pub struct SpanCounts {
     pub guest_ns: u64,
     /// The guest's time during which all CPUs waited for an interrupt.
     pub idle_ns: u64,
-    /// The [doubtful](crate::entries) functions, each with 1 if a caller is unknown. A profile omits them.
+    /// The [doubtful](crate::entries) functions, each with 1 if any handover can change the result. A profile omits them.
     pub doubtful: Vec<[u64; 2]>,
     /// The state for the next span. A profile omits it.
     pub handover: Handover,

@@ -20,7 +20,7 @@ pub struct Cursor {
     /// The shift of the last result of [`Cursor::call_site`], which only QEMU's plugin keeps.
     pub caller_shift: u64,
     /// The [digest](crate::entries::register_digest) of the registers. The emulator sets it for a trap that
-    /// [stops at an entry](Cursor::stops_at_entry), and for a handler's return to one.
+    /// [stops at an entry](Cursor::stops_at_entry), and for a handler's return while any thread is stopped.
     pub registers: u64,
     /// The numbers from the last switch, or else the CPU's own number.
     pub(super) task: u32,
@@ -80,13 +80,17 @@ impl Cursor {
         self.exit == Exit::Jump && self.function == function
     }
 
-    /// Returns whether a trap after the last block may stop the thread at the first instruction of a function.
+    /// Returns whether the last block was a call, or a jump in a stub.
+    pub(super) fn is_calling(&self) -> bool {
+        self.exit == Exit::Call || (matches!(self.exit, Exit::Jump | Exit::Halt) && self.is_in_stub)
+    }
+
+    /// Returns whether a trap after the last block may stop the thread near the entry of a function.
     pub fn stops_at_entry(&self, resumption: &Resumption) -> bool {
-        match self.exit {
-            Exit::Trap | Exit::TrapReturn => false,
-            Exit::Call => resumption.is_entry || resumption.addresses == [0; 2],
-            _ => resumption.is_entry,
-        }
+        // The function on a page is unknown until that page is mapped.
+        let is_unknown = resumption.addresses == [0; 2] || resumption.is_exception;
+        !matches!(self.exit, Exit::Trap | Exit::TrapReturn)
+            && (resumption.is_near_entry || (is_unknown && self.is_calling()))
     }
 
     /// Returns the address after the call or jump that leads to the next block, or 0 if a trap does. `end` is the address

@@ -7,31 +7,35 @@
 //! The trap may also precede the span. The function is then *doubtful*, and a search for its calls repeats the span with
 //! the [`Handover`] of the previous one.
 
+use crate::job::NO_FUNCTION;
 use crate::words::{push_list, split_list};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 /// The maximum length of each list of stopped threads, some of which are never resumed.
 const THREADS_MAX: usize = 256;
+const INSTRUCTION_BYTES_MAX: u64 = 15;
+/// The [`register_digest`] of a CPU whose registers cannot be read.
+pub const UNKNOWN_REGISTERS: u64 = 0;
 
 /// The places at which code may continue after a trap, as addresses in the symbol table.
 #[derive(Clone, Copy, Default)]
 pub struct Resumption {
     /// The likely address and another one, or zeros if they are unknown.
     pub addresses: [u64; 2],
-    /// Whether a function starts at the first address.
-    pub is_entry: bool,
+    /// Whether the first address [is near the entry](is_near_entry) of a function.
+    pub is_near_entry: bool,
     /// Whether the trap is an exception.
     pub is_exception: bool,
 }
 
-/// The threads that traps have stopped at the first instruction of a function. Each has its two
+/// The threads that traps have stopped [near the entry](is_near_entry) of a function. Each has its two
 /// [addresses](Resumption::addresses) and its [`register_digest`], and the oldest comes first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoppedThreads {
-    /// The threads that are already in that function.
+    /// The threads that will repeat its first instruction.
     restarts: Vec<[u64; 3]>,
-    /// The threads that are calling it.
+    /// The others. The first address is 0 if the target of a call is unknown.
     calls: Vec<[u64; 3]>,
 }
 
@@ -40,7 +44,7 @@ pub struct StoppedThreads {
 pub struct Entries {
     /// The threads that have not been resumed.
     pub stopped: StoppedThreads,
-    /// The doubtful functions. The value is true if a caller is unknown, and false if only the trap is.
+    /// The doubtful functions. The value is false if only a thread that has stopped near the entry can change the result.
     pub doubtful: BTreeMap<u64, bool>,
 }
 
@@ -57,16 +61,36 @@ pub struct Handover {
     pub pc_shift: u64,
 }
 
+/// Returns whether the first or the second instruction of `function` may be at `pc`. A thread that waits at the second must
+/// not be taken for one whose first instruction a handler has completed.
+pub fn is_near_entry(pc: u64, function: u64) -> bool {
+    function != NO_FUNCTION && pc.wrapping_sub(function) <= INSTRUCTION_BYTES_MAX
+}
+
 /// Identifies a stopped thread by the values of the registers that entering a handler leaves unchanged.
 pub fn register_digest(values: impl IntoIterator<Item = u64>) -> u64 {
     values
         .into_iter()
-        .fold(0, |digest, value| (digest.rotate_left(29) ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15))
+        .fold(1, |digest: u64, value| (digest.rotate_left(29) ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
-/// Removes the latest thread that `is_wanted`. Returns whether there was one.
-fn remove(threads: &mut Vec<[u64; 3]>, is_wanted: impl Fn(&[u64; 3]) -> bool) -> bool {
-    threads.iter().rposition(is_wanted).map(|index| threads.remove(index)).is_some()
+/// Removes the latest thread that `is_wanted`.
+fn take(threads: &mut Vec<[u64; 3]>, is_wanted: impl Fn(&[u64; 3]) -> bool) -> Option<[u64; 3]> {
+    Some(threads.remove(threads.iter().rposition(is_wanted)?))
+}
+
+impl StoppedThreads {
+    /// Removes a thread that `is_wanted`, and returns whether it was making a call. A call comes first, because a thread with
+    /// a restart may turn out to continue elsewhere.
+    fn take(&mut self, is_wanted: impl Fn(&[u64; 3]) -> bool) -> Option<bool> {
+        let call = take(&mut self.calls, &is_wanted).map(|_| true);
+        call.or_else(|| take(&mut self.restarts, &is_wanted).map(|_| false))
+    }
+
+    /// Returns whether no thread is stopped.
+    pub fn is_empty(&self) -> bool {
+        self.calls.is_empty() && self.restarts.is_empty()
+    }
 }
 
 impl Entries {
@@ -75,7 +99,7 @@ impl Entries {
         let StoppedThreads { restarts, calls } = &mut self.stopped;
         let list = if function == Some(first) { restarts } else { calls };
         if list.len() == THREADS_MAX {
-            list.remove(0);
+            list.remove(list.iter().position(|[first, ..]| *first == 0).unwrap_or(0));
         }
         list.push([first, second, registers]);
     }
@@ -84,34 +108,34 @@ impl Entries {
     /// `is_loading` is set if the CPU's last trap was a call's fault, whose target may be unknown.
     #[inline(never)]
     pub fn resume(&mut self, pc: u64, function: u64, registers: u64, is_loading: bool) -> Option<bool> {
-        let StoppedThreads { restarts, calls } = &mut self.stopped;
-        if pc == function {
-            let is_same_thread =
-                |&[first, _, digest]: &[u64; 3]| [pc, 0].contains(&first) && digest == registers;
-            if remove(calls, is_same_thread) {
-                return Some(true);
-            }
-            if remove(restarts, is_same_thread) {
-                return Some(false);
-            }
-            if !is_loading {
-                self.doubtful.entry(function).or_default();
-            }
+        let stopped = &mut self.stopped;
+        let may_continue = |first: u64, second: u64| first == pc || (second == pc && pc != function);
+        let known = stopped
+            .take(|&[first, second, digest]| digest == registers && may_continue(first, second))
+            .or_else(|| stopped.take(|&[first, _, digest]| digest == registers && first == 0));
+        if pc != function {
+            // A handler that completes an instruction may change a register.
+            known.or_else(|| stopped.take(|&[_, second, _]| second == pc));
+            return None;
         }
-        // The handler may have changed a register. A call comes first, because a thread with a restart may turn out to
-        // continue elsewhere.
-        let may_be_same_thread = |thread: &[u64; 3]| thread[usize::from(pc != function)] == pc;
-        let is_call =
-            remove(calls, may_be_same_thread) || is_loading || !remove(restarts, may_be_same_thread);
-        (pc == function).then_some(is_call)
+        known.or_else(|| {
+            // The thread has stopped before the span, or it is new, or the handler has changed one of its registers.
+            let is_here = |&[first, ..]: &[u64; 3]| first == pc;
+            let is_call = stopped
+                .take(|thread| is_here(thread) && thread[2] == UNKNOWN_REGISTERS)
+                .or_else(|| take(&mut stopped.calls, is_here).map(|_| true))
+                .unwrap_or_else(|| is_loading || take(&mut stopped.restarts, is_here).is_none());
+            *self.doubtful.entry(function).or_default() |= !is_call;
+            Some(is_call)
+        })
     }
 }
 
 impl Handover {
-    /// Returns whether a thread may have stopped at the first instruction of `function`.
+    /// Returns whether a thread may have stopped near the entry of `function`.
     pub fn may_resume(&self, function: u64) -> bool {
         let StoppedThreads { restarts, calls } = &self.stopped;
-        restarts.iter().chain(calls).any(|[first, ..]| [function, 0].contains(first))
+        restarts.iter().chain(calls).any(|[first, ..]| is_near_entry(*first, function))
             || self.cursors.iter().any(|[_, running, ..]| *running == function)
     }
 
@@ -144,7 +168,6 @@ mod tests {
     use super::super::cursor::Cursor;
     use super::super::hits::Window;
     use super::super::instructions::Exit::{self, *};
-    use super::super::job::NO_FUNCTION;
     use super::*;
 
     /// Blocks of 4 bytes, each with the exit that leads to it. Functions start at the multiples of 100 below 900.
@@ -176,7 +199,7 @@ mod tests {
                     &mut cursor,
                     Resumption {
                         addresses: [last, last + 4],
-                        is_entry: last == function(last),
+                        is_near_entry: is_near_entry(last, function(last)),
                         is_exception: true,
                     },
                 ),
@@ -227,6 +250,52 @@ mod tests {
         entries.stop(Some(200), [200, 204], 1);
         assert_eq!(entries.resume(200, 200, 2, false), Some(false));
         // The thread may also be one that has stopped before the span.
+        assert_eq!(entries.doubtful.get(&200), Some(&true));
+    }
+
+    #[test]
+    fn thread_after_the_first_instruction_is_not_taken_for_one_that_has_faulted_there() {
+        let mut entries = Entries::default();
+        entries.stop(Some(200), [204; 2], 2);
+        entries.stop(Some(200), [200, 204], 1);
+        assert_eq!(entries.resume(204, 200, 2, false), None);
+        assert_eq!(entries.resume(200, 200, 1, false), Some(false));
+    }
+
+    #[test]
+    fn thread_that_starts_with_a_system_call_can_be_started_again() {
+        let mut entries = Entries::default();
+        entries.stop(Some(200), [200, 204], 1);
+        assert_eq!(entries.resume(204, 200, 2, false), None);
+        assert_eq!(entries.resume(200, 200, 1, false), Some(true));
+    }
+
+    #[test]
+    fn known_address_comes_before_an_unknown_one() {
+        let mut entries = Entries::default();
+        entries.stop(None, [0; 2], 1);
+        entries.stop(Some(200), [200; 2], 1);
+        assert_eq!(entries.resume(200, 200, 1, false), Some(false));
+    }
+
+    #[test]
+    fn faulting_call_does_not_explain_another_thread() {
+        let mut entries = Entries::default();
+        entries.stop(None, [0; 2], 1);
+        entries.resume(200, 200, 2, true);
         assert!(entries.doubtful.contains_key(&200));
+        assert_eq!(entries.resume(904, NO_FUNCTION, 1, false), None);
+        assert!(entries.stopped.is_empty());
+    }
+
+    #[test]
+    fn thread_without_registers_is_the_first_guess() {
+        let mut entries = Entries::default();
+        entries.stop(Some(200), [200; 2], UNKNOWN_REGISTERS);
+        entries.stop(None, [200; 2], 2);
+        assert_eq!(
+            [1, 2].map(|registers| entries.resume(200, 200, registers, false)),
+            [Some(false), Some(true)]
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! Describes what an observation collects. The node passes a job to the QEMU plugin as a list of 64-bit words.
 
 use crate::code_pages::CodePages;
-use crate::entries::{Handover, Resumption};
+use crate::entries::{Handover, Resumption, is_near_entry};
 use crate::hits::{AccessFilter, Window};
 use crate::ranges::Ranges;
 use crate::words::{push_list, split_list, to_bytes, to_words};
@@ -143,7 +143,8 @@ impl Job {
     pub fn resumption(&self, addresses: [u64; 2], is_exception: bool) -> Resumption {
         Resumption {
             addresses,
-            is_entry: addresses != [0; 2] && self.function_at(addresses[0]).function == addresses[0],
+            is_near_entry: addresses != [0; 2]
+                && is_near_entry(addresses[0], self.function_at(addresses[0]).function),
             is_exception,
         }
     }
