@@ -7,7 +7,6 @@
 //! The trap may also precede the span. The function is then *doubtful*, and a search for its calls repeats the span with
 //! the [`Handover`] of the previous one.
 
-use crate::job::NO_FUNCTION;
 use crate::words::{push_list, split_list};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -64,7 +63,7 @@ pub struct Handover {
 /// Returns whether the first or the second instruction of `function` may be at `pc`. A thread that waits at the second must
 /// not be taken for one whose first instruction a handler has completed.
 pub fn is_near_entry(pc: u64, function: u64) -> bool {
-    function != NO_FUNCTION && pc.wrapping_sub(function) <= INSTRUCTION_BYTES_MAX
+    pc.checked_sub(function).is_some_and(|offset| offset <= INSTRUCTION_BYTES_MAX)
 }
 
 /// Identifies a stopped thread by the values of the registers that entering a handler leaves unchanged.
@@ -168,6 +167,7 @@ mod tests {
     use super::super::cursor::Cursor;
     use super::super::hits::Window;
     use super::super::instructions::Exit::{self, *};
+    use super::super::job::NO_FUNCTION;
     use super::*;
 
     /// Blocks of 4 bytes, each with the exit that leads to it. Functions start at the multiples of 100 below 900.
