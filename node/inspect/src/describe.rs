@@ -69,14 +69,14 @@ impl Describer {
             // QEMU's plugin has seen no instruction before an interrupt at the start of a span.
             let is_known = kind != HitKind::Interrupt || raw.pc != 0;
             hit.cpu = Some(raw.cpu.into());
-            hit.at = is_known.then(|| self.frame(raw.pc, raw.code()));
+            hit.at = is_known.then(|| match raw.kind {
+                Kind::Call => self.entry_frame(raw.pc, raw.code()),
+                _ => self.frame(raw.pc, raw.code()),
+            });
         }
         let related = Some(raw.related).filter(|address| *address != 0);
         match kind {
             HitKind::Call => {
-                if raw.kind == Kind::Call {
-                    hit.at = Some(self.entry_frame(raw.pc, raw.code()));
-                }
                 hit.related = related.map(|after_call| {
                     self.frame(after_call, (after_call - 1).wrapping_add(raw.related_shift))
                 });
