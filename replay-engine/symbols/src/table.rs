@@ -310,7 +310,8 @@ impl Symbols {
                 let other =
                     if name.contains("::") { other } else { other.rsplit("::").next().unwrap_or(other) };
                 other.len().abs_diff(name.len()) <= 2
-                    && strsim::osa_distance(other, name) <= (name.len() / 4).min(2)
+                    && (other.eq_ignore_ascii_case(name)
+                        || strsim::osa_distance(other, name) <= (name.len() / 4).min(2))
             };
             let all = self.all.iter().filter(|symbol| is_wanted(symbol)).map(Symbol::name);
             names.extend(
@@ -325,6 +326,11 @@ impl Symbols {
         let hint = match (names.is_empty(), noun) {
             _ if matches!(name, "do_coredump" | "vfs_coredump") => {
                 "; with CONFIG_COREDUMP, Linux has do_coredump before 6.17 and vfs_coredump since".into()
+            }
+            (_, "function")
+                if self.all.iter().any(|symbol| &*symbol.raw_name == name && !is_wanted(symbol)) =>
+            {
+                "; a variable has that name".into()
             }
             (false, _) => format!("; similar names: {}", names.join(", ")),
             (true, "function") if name.starts_with("0x") || name.contains("+0x") => {

@@ -85,7 +85,10 @@ async fn ask(
         && command.value.is_none()
         && !recordings.iter().any(|recording| recording.manifest.is_tail);
     let is_line = search.subject.is_instruction();
+    let end = recordings[0].row.committed_icount;
+    let starts_after_end = !is_selection && targets.iter().any(|target| target.from_icount > end);
     let no_hits = match &search.subject {
+        _ if starts_after_end => format!("no hits: --after is too late, because the recording ends at icount {}", output::grouped(end)),
         _ if command.process.is_some() => {
             "no hits meet the conditions; `heddle profile` lists the processes and tasks".into()
         }
@@ -114,8 +117,11 @@ async fn ask(
         search.subject,
         Subject::Accesses { .. } | Subject::Calls(_) | Subject::Line { .. } | Subject::Syscalls(_)
     );
-    let hint =
-        if has_files && has_names { ". A symbol file must be the build that the guest ran" } else { "" };
+    let hint = if has_files && has_names && !starts_after_end {
+        ". A symbol file must be the build that the guest ran"
+    } else {
+        ""
+    };
     let no_hits = match recordings.iter().any(|recording| recording.manifest.is_tail) {
         true => no_hits + ". --keep-last has discarded the start of the run",
         false => no_hits,

@@ -145,4 +145,11 @@ fn suggests_the_name_behind_a_typo() {
     workspace.record("guest", "");
     workspace.assert_fails("query guest writes levle", 2, "similar names: level");
     workspace.assert_fails("state guest --at set_lvel", 2, "similar names: set_level");
+    workspace.assert_fails("query guest calls SET_LEVEL", 2, "similar names: set_level");
+    workspace.assert_fails("query guest calls level", 2, "a variable has that name");
+    workspace.assert_fails(
+        "query guest calls set_level --after 900000000",
+        4,
+        "the recording ends at icount",
+    );
 }
