@@ -60,6 +60,9 @@ pub(crate) async fn span(
     if log.as_ref().is_some_and(|log| log.has_gaps) {
         notes.push("some tasks cannot be read, so their instructions belong to no task".into());
     }
+    if !observed.counts.ambiguous.is_empty() {
+        notes.push("switches between threads have made CALLS inexact; `heddle query` lists each call".into());
+    }
     if observed.counts.lacks_internals {
         notes.push(note_without_symbols("the guest's time is unknown and shown as 0"));
     }

@@ -40,6 +40,9 @@ const LOOKBACK_INSTRUCTIONS: u64 = 10_000_000;
 /// The maximum number of runs of a program whose variables one span watches.
 const COPIES_MAX: usize = 1024;
 
+const AMBIGUOUS: &str = "a call may be missing, added or given to the wrong thread, because the registers do not show \
+                         which thread a handler has resumed at the function's first instruction";
+
 /// The answers for one span. Reading them may block.
 pub type Answers = Box<dyn Iterator<Item = Result<Answer>> + Send>;
 
@@ -102,13 +105,14 @@ pub(crate) async fn search(
         let end = if bounds.to_event == 0 { u64::MAX } else { bounds.to_icount };
         notes.extend(searcher.watch_copies(end.min(window.before)));
     }
-    let Found { verdicts, file, probe, lacks_internals } = match plan {
+    let Found { verdicts, file, probe, lacks_internals, is_ambiguous } = match plan {
         Some(plan) if search.is_backward && !plan.has_conditions() => {
             searcher.evaluate_last(bounds, window, plan).await?
         }
         Some(plan) => searcher.evaluate(bounds, window, plan).await?,
         None => searcher.replay(&bounds, window, None).await?,
     };
+    notes.extend(is_ambiguous.then(|| AMBIGUOUS.into()));
     if lacks_internals {
         let mut losses = vec![];
         if matches!(&searcher.goal, Goal::Accesses(filter) if filter.is_write) {
@@ -149,6 +153,8 @@ struct Found {
     file: HitFile,
     probe: Option<Probe>,
     lacks_internals: bool,
+    /// Whether a wanted function is [ambiguous](heddle_observe::entries).
+    is_ambiguous: bool,
 }
 
 impl Searcher<'_> {
@@ -241,11 +247,15 @@ impl Searcher<'_> {
             if let (Some(summaries), Some(mut summary)) =
                 (unsummarized.take(), observed.summary.filter(|_| is_complete))
             {
-                summary.doubtful_functions =
-                    doubtful.iter().map(|[start, _]| *start..start.saturating_add(1)).collect();
+                let starts = doubtful.iter().map(|[start, _]| start).chain(&observed.counts.ambiguous);
+                summary.doubtful_functions = BTreeSet::from_iter(starts)
+                    .into_iter()
+                    .map(|start| *start..start.saturating_add(1))
+                    .collect();
                 summaries.add(summary, execution).await;
             }
-            doubtful.retain(|[function, _]| matches!(goal, Goal::Calls(wanted) if wanted.contains(function)));
+            let is_wanted = |function: &u64| matches!(goal, Goal::Calls(wanted) if wanted.contains(function));
+            doubtful.retain(|[function, _]| is_wanted(function));
             if !doubtful.is_empty() {
                 let earlier = handover.insert(self.handover(bounds).await?);
                 if doubtful
@@ -260,6 +270,7 @@ impl Searcher<'_> {
                 file: HitFile::new(observed.hits)?,
                 probe,
                 lacks_internals: observed.counts.lacks_internals,
+                is_ambiguous: observed.counts.ambiguous.iter().any(is_wanted),
             };
             let wanted = match goal {
                 Goal::Accesses(filter) if filter.is_write => add_doubts(&doubts, &found, filter, window)?,

@@ -12,7 +12,7 @@ use crate::entries::{Entries, Handover, Resumption};
 use crate::hits::Window;
 use crate::instructions::Exit;
 use crate::job::NO_FUNCTION;
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use core::cell::Cell;
 use heddle_stacks::{DEPTH_MAX, History, Stacks, Step, Transfer};
@@ -60,6 +60,8 @@ pub struct CallTree {
     /// The cursors of the tasks that have stopped.
     suspended: BTreeMap<u32, Cursor>,
     entries: Entries,
+    /// The functions for which the stacks have taken a thread's call for a restart, or the reverse.
+    miscounted: BTreeSet<u64>,
 }
 
 impl CallTree {
@@ -79,6 +81,7 @@ impl CallTree {
             next_switch: u64::MAX,
             suspended: BTreeMap::new(),
             entries: Entries::default(),
+            miscounted: BTreeSet::new(),
         }
     }
 
@@ -111,6 +114,7 @@ impl CallTree {
                 .iter()
                 .map(|(function, must_repeat)| [*function, u64::from(*must_repeat)])
                 .collect(),
+            ambiguous: self.entries.ambiguous.iter().copied().collect(),
             handover: Handover { stopped: self.entries.stopped.clone(), cursors, ..Handover::default() },
             ..SpanCounts::default()
         }
@@ -185,6 +189,10 @@ impl CallTree {
         if exit != Exit::TrapReturn {
             return is_call;
         }
+        if pc == function {
+            let [is_calling, is_restarting] = self.entries.stopped.waiting_at(function, cursor.registers);
+            self.miscounted.extend((if is_call { is_restarting } else { is_calling }).then_some(function));
+        }
         self.entries
             .resume(pc, function, cursor.registers, core::mem::take(&mut cursor.is_loading))
             .unwrap_or(is_call)
@@ -193,7 +201,8 @@ impl CallTree {
     /// Takes the nodes out of the tree, and adds the ends of the stacks.
     pub fn finish<'a>(&'a mut self, cursors: impl Iterator<Item = &'a Cursor>) -> SpanCounts {
         let ends = self.suspended.values().chain(cursors).filter_map(Cursor::end).collect();
-        SpanCounts { nodes: core::mem::take(&mut self.nodes), ends, ..SpanCounts::default() }
+        let ambiguous = self.miscounted.union(&self.entries.ambiguous).copied().collect();
+        SpanCounts { nodes: core::mem::take(&mut self.nodes), ends, ambiguous, ..SpanCounts::default() }
     }
 
     /// Examines one of a CPU's first transfers. Marks `function` as doubtful if its caller has run before the span.

@@ -102,6 +102,8 @@ pub struct SpanCounts {
     pub idle_ns: u64,
     /// The [doubtful](crate::entries) functions, each with 1 if any handover can change the result. A profile omits them.
     pub doubtful: Vec<[u64; 2]>,
+    /// The [ambiguous](crate::entries) functions. In a profile, those whose number of calls may be wrong.
+    pub ambiguous: Vec<u64>,
     /// The state for the next span. A profile omits it.
     pub handover: Handover,
     /// Whether QEMU offered only its public plugin API, so that the plugin saw neither the clock nor physical memory.
@@ -114,6 +116,7 @@ impl SpanCounts {
         let mut words = Vec::from([self.guest_ns, self.idle_ns, self.lacks_internals.into()]);
         push_list(&mut words, &self.ends);
         push_list(&mut words, &self.doubtful);
+        push_list(&mut words, self.ambiguous.as_chunks::<1>().0);
         self.handover.encode(&mut words);
         words.push(self.executed.len() as u64);
         words.extend(
@@ -148,6 +151,7 @@ impl SpanCounts {
         let (&[guest_ns, idle_ns, lacks_internals], mut rest) = words.split_first_chunk()?;
         let ends = split_list(&mut rest)?.to_vec();
         let doubtful = split_list(&mut rest)?.to_vec();
+        let ambiguous = split_list::<1>(&mut rest)?.as_flattened().to_vec();
         let handover = Handover::decode(&mut rest)?;
         let code =
             |&[start, end, count, first_icount]: &[u64; 4]| Executed { start, end, count, first_icount };
@@ -170,6 +174,16 @@ impl SpanCounts {
         };
         let nodes = split_list(&mut rest)?.iter().map(node).collect::<Option<_>>()?;
         let lacks_internals = lacks_internals != 0;
-        Some(SpanCounts { nodes, ends, executed, guest_ns, idle_ns, doubtful, handover, lacks_internals })
+        Some(SpanCounts {
+            nodes,
+            ends,
+            executed,
+            guest_ns,
+            idle_ns,
+            doubtful,
+            ambiguous,
+            handover,
+            lacks_internals,
+        })
     }
 }

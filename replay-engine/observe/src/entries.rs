@@ -5,10 +5,11 @@
 //! that have stopped at the same instruction are told apart by their [registers](register_digest).
 //!
 //! The trap may also precede the span. The function is then *doubtful*, and a search for its calls repeats the span with
-//! the [`Handover`] of the previous one.
+//! the [`Handover`] of the previous one. If the registers do not decide either, the function is *ambiguous*, and the user gets
+//! a note.
 
 use crate::words::{push_list, split_list};
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 /// The maximum length of each list of stopped threads, some of which are never resumed.
@@ -45,6 +46,8 @@ pub struct Entries {
     pub stopped: StoppedThreads,
     /// The doubtful functions. The value is false if only a thread that has stopped near the entry can change the result.
     pub doubtful: BTreeMap<u64, bool>,
+    /// The ambiguous functions.
+    pub ambiguous: BTreeSet<u64>,
 }
 
 /// The state at the end of a span on which the next span's first calls depend.
@@ -86,6 +89,13 @@ impl StoppedThreads {
         call.or_else(|| take(&mut self.restarts, &is_wanted).map(|_| false))
     }
 
+    /// Returns whether a thread with these registers may be calling `function`, and whether one is restarting it.
+    pub fn waiting_at(&self, function: u64, registers: u64) -> [bool; 2] {
+        let is_waiting =
+            |&[first, _, digest]: &[u64; 3]| digest == registers && [function, 0].contains(&first);
+        [&self.calls, &self.restarts].map(|threads| threads.iter().any(is_waiting))
+    }
+
     /// Returns whether no thread is stopped.
     pub fn is_empty(&self) -> bool {
         self.calls.is_empty() && self.restarts.is_empty()
@@ -108,6 +118,12 @@ impl Entries {
     #[inline(never)]
     pub fn resume(&mut self, pc: u64, function: u64, registers: u64, is_loading: bool) -> Option<bool> {
         let stopped = &mut self.stopped;
+        if pc == function && stopped.restarts.iter().any(|[first, ..]| *first == pc) {
+            let [is_calling, is_restarting] = stopped.waiting_at(function, registers);
+            if is_calling == is_restarting || registers == UNKNOWN_REGISTERS {
+                self.ambiguous.insert(function);
+            }
+        }
         let may_continue = |first: u64, second: u64| first == pc || (second == pc && pc != function);
         let known = stopped
             .take(|&[first, second, digest]| digest == registers && may_continue(first, second))
@@ -240,7 +256,20 @@ mod tests {
             for (function, _, registers) in order.map(|index| threads[index]) {
                 assert_eq!(entries.resume(200, 200, registers, false), Some(function.is_none()), "{order:?}");
             }
-            assert!(entries.doubtful.is_empty());
+            assert!(entries.doubtful.is_empty() && entries.ambiguous.is_empty());
+        }
+    }
+
+    #[test]
+    fn function_is_ambiguous_if_the_registers_are_equal_changed_or_unknown() {
+        for [restarting, calling, resumed] in
+            [[1, 1, 1], [1, 2, 3], [1, 2, UNKNOWN_REGISTERS], [UNKNOWN_REGISTERS, 2, 1]]
+        {
+            let mut entries = Entries::default();
+            entries.stop(Some(200), [200; 2], restarting);
+            entries.stop(None, [200; 2], calling);
+            entries.resume(200, 200, resumed, false);
+            assert_eq!(entries.ambiguous, [200].into(), "{restarting} {calling} {resumed}");
         }
     }
 

@@ -11,6 +11,9 @@ void on_fault(void) {}
 
 // The ticks are so frequent and irregular that both threads often stop at the same instruction.
 void on_tick(void) {
+#ifdef CHANGES_REGISTER
+    __asm__ volatile("addi tp, tp, 1");
+#endif
     ticks = ticks * 1664525 + 1013904223;
     REGISTER(0x2004000) = REGISTER(0x200bff8) + SHORT_TURNS + (ticks >> 16) % (SHORT_TURNS / 2 + 1);
 }

@@ -1,6 +1,6 @@
 //! Compares the answers of QEMU builds without modules with those of the distribution's build.
 
-use super::{Board, CORTEX_M, Guest, X86_64, sources};
+use super::{Board, CORTEX_M, Guest, RISCV64, X86_64, sources};
 use heddle_tests::{CommandOutput, only_if_full, qemu_copy, qemu_path, root, run};
 use serde_json::Value;
 use std::path::PathBuf;
@@ -112,6 +112,19 @@ fn builds_of_qemu_10_without_modules_give_the_same_answers() {
         let has_loss = ["calls", "writes", "profile"].iter().any(|kind| question.contains(kind));
         assert_eq!(limited.err.matches("--enable-modules").count(), usize::from(has_loss), "{}", limited.err);
     }
+}
+
+#[test]
+fn stripped_build_keeps_the_calls_of_threads_apart() {
+    let Some(guest) = Guest::new(RISCV64) else { return };
+    guest.build_kernel(&format!("{} -DTHREADS -DSHORT_TURNS=15", sources("calls.c")));
+    let installed = Build::new(root().join("target/qemu10/qemu-system-riscv64"));
+    let stripped = Build::new(qemu_copy::stripped(&installed.program, guest.dir.path().join("stripped")));
+    installed.record(&guest, "--name guest");
+    let hits = comparable(&stripped.ask(&guest, "query guest calls count_down --print number --spans 1"));
+    let mut numbers = Vec::from_iter(hits.iter().map(|hit| hit["values"]["number"].as_u64().unwrap()));
+    numbers.sort_unstable();
+    assert_eq!(numbers, Vec::from_iter(0..6000));
 }
 
 #[test]

@@ -40,6 +40,33 @@ fn threads_that_stop_at_the_same_entry_keep_their_calls() {
             assert_eq!(calls.iter().zip(0..).find(|(number, index)| *number != index), None);
             assert_eq!(calls.len(), 6000);
         }
+        let listed = guest.heddle("query guest calls count_down --no-values").expect(0);
+        assert!(!listed.err.contains("wrong thread"), "{}", listed.err);
+    }
+}
+
+#[test]
+fn calls_that_the_registers_cannot_assign_have_a_note() {
+    let Some(guest) = Guest::new(BUILTIN) else { return };
+    guest.record(&format!("{} -DTHREADS -DSHORT_TURNS=3 -DCHANGES_REGISTER", sources("calls.c")));
+    // The first query leaves a summary, and the second its answer.
+    for (function, has_note) in [("work", false), ("count_down", true), ("count_down", true)] {
+        let listed = guest.heddle(&format!("query guest calls {function} --no-values")).expect(0);
+        assert_eq!(listed.err.contains("wrong thread"), has_note, "{function}: {}", listed.err);
+    }
+}
+
+#[test]
+fn profile_says_when_threads_make_its_calls_inexact() {
+    for (options, is_exact) in [("", true), ("-DTHREADS", false)] {
+        let Some(guest) = Guest::new(RISCV64) else { return };
+        guest.record(&format!("{} -DSHORT_TURNS=15 {options}", sources("calls.c")));
+        let output = guest.heddle("profile guest -o json").expect(0);
+        let profile = output.json();
+        let mut functions = profile["functions"].as_array().unwrap().iter();
+        let calls = &functions.find(|function| function["name"] == "count_down").unwrap()["calls"];
+        assert_eq!(output.err.contains("CALLS inexact"), !is_exact, "{}", output.err);
+        assert!(*calls == 6000 || !is_exact, "{calls}");
     }
 }
 
