@@ -17,7 +17,8 @@ use heddle_proto::query::{SymbolFile, split_line};
 use heddle_proto::question::{Answer, Query, Question, Search, Subject};
 use heddle_proto::wire::{JobState, TaskState};
 use heddle_proto::{RecordingId, v1};
-use std::collections::HashSet;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use tonic::{Code, Status};
 
 /// The minimum length of a recording that gets snapshots on first use. A shorter one replays at once.
@@ -51,17 +52,11 @@ pub fn failure(id: RecordingId, code: i32, message: &str) -> anyhow::Error {
     }
 }
 
-/// Prints each distinct note once.
-#[derive(Default)]
-pub struct Notes(HashSet<String>);
-
-impl Notes {
-    /// Prints a note on standard error, unless it has been printed before.
-    pub fn print(&mut self, note: String) {
-        if !self.0.contains(&note) {
-            output::eprint_line(format_args!("heddle: note: {}", plain(&note)));
-            self.0.insert(note);
-        }
+/// Prints a note on standard error, unless this command has printed it before.
+pub fn print_note(note: String) {
+    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    if PRINTED.lock().insert(note.clone()) {
+        output::eprint_line(format_args!("heddle: note: {}", plain(&note)));
     }
 }
 
@@ -148,15 +143,14 @@ pub async fn profile(
     let mut answers = start(cluster, query, vec![target.clone()], spans)?;
     let end = recording.row.committed_icount;
     let mut progress = (!output::is_machine_readable(format)).then(|| Progress::new("profiling", end));
-    let mut notes = Notes::default();
     let mut profile = None;
     while let Some((id, answer)) = answers.next().await? {
         match (answer, &mut progress) {
             (Answer::Replayed(verdict), Some(progress)) => {
                 progress.update(verdict.to.icount, &format!("{} instructions", grouped(verdict.to.icount)));
             }
-            (Answer::Note(note), _) => notes.print(note),
-            (Answer::SpanDetails(_), _) => notes.print(
+            (Answer::Note(note), _) => print_note(note),
+            (Answer::SpanDetails(_), _) => print_note(
                 "the stacks of tasks may be mixed up, because the coordinator is older than its nodes".into(),
             ),
             (Answer::Profile(whole), _) => profile = Some(*whole),
@@ -259,11 +253,12 @@ async fn resolve(
 }
 
 /// Returns the icount of the first hit of a search.
-pub async fn first_hit(mut answers: Answers) -> Result<Option<u64>> {
+async fn first_hit(mut answers: Answers) -> Result<Option<u64>> {
     let mut first = None;
     while let Some((id, answer)) = answers.next().await? {
         match answer {
             Answer::Hits(hits) => first = first.or(hits.first().map(|first| first.hit.icount)),
+            Answer::Note(note) => print_note(note),
             Answer::Failed { code, message } => return Err(failure(id, code, &message)),
             _ => {}
         }

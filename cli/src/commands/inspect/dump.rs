@@ -7,7 +7,7 @@ use crate::exit::{OK, USAGE, coded};
 use crate::output::file::{check_directory, create_output_dir, write_output_file, write_output_file_with};
 use crate::output::{self, grouped, plain};
 use crate::work::local_replay;
-use crate::work::queries::Notes;
+use crate::work::queries::print_note;
 use anyhow::{Context, Result};
 use heddle_inspect::dump::Dump;
 use heddle_inspect::location::resolve_within;
@@ -55,8 +55,7 @@ pub async fn run(cluster: &Cluster, command: args::Dump, format: Format) -> Resu
         Viewpoint { icount: resolve_within(&recording, &(&command.at).into()).await?, cpu: command.hart };
     let symbols = symbols::load(&recording).await?;
     let dump = Dump::at(&recording, symbols.clone(), at).await?;
-    let mut notes = Notes::default();
-    symbols.notes.iter().chain(&dump.header.notes).for_each(|note| notes.print(note.clone()));
+    symbols.notes.iter().chain(&dump.header.notes).for_each(|note| print_note(note.clone()));
     // The memory may hold the guest's secrets.
     write_output_file_with(path, 0o600, |file| dump.write(file))?;
 
@@ -64,7 +63,7 @@ pub async fn run(cluster: &Cluster, command: args::Dump, format: Format) -> Resu
     let mut gdb_arguments = vec![];
     let dir = PathBuf::from(format!("{file}.symbols"));
     let (files, note) = loaded_files(&recording, &symbols, at, false).await;
-    note.into_iter().for_each(|note| notes.print(note));
+    note.into_iter().for_each(print_note);
     for symbols in gdb_symbols::list(&symbols, files, &recording, &dir).into_iter().filter(|_| path.is_file())
     {
         create_output_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;

@@ -12,7 +12,7 @@ use crate::exit::{NOTHING, OK, coded, exit_code};
 use crate::output::{self, counted};
 use crate::work::batch::with_events;
 use crate::work::locate::{self, Point};
-use crate::work::queries::{self, Notes};
+use crate::work::queries::{self, print_note};
 use anyhow::Result;
 use heddle_proto::RecordingId;
 use heddle_proto::query::{HitKind, MemoryBase, SymbolFile};
@@ -129,7 +129,6 @@ async fn ask(
     let shows_callers = command.exceptions && search.limit == Some(1) && !output::is_machine_readable(format);
     let query = Query { question: Question::Search(search), symbol_files: symbol_files.clone() };
     let mut answers = queries::start(cluster, query, targets, command.spans)?;
-    let mut notes = Notes::default();
     let mut count = 0;
     while let Some((id, answer)) = answers.next().await? {
         let Some(recording) = by_id.get(&id) else { continue };
@@ -151,7 +150,9 @@ async fn ask(
                     },
                 )?;
                 for file in hits.iter().filter_map(|one| one.values.as_ref()?.unmatched.as_ref()) {
-                    notes.print(format!("no symbol file matches the code of {file}; pass the build that the guest ran with --symbols"));
+                    print_note(format!(
+                        "no symbol file matches the code of {file}; pass the build that the guest ran with --symbols"
+                    ));
                 }
                 // After a jump to a bad address, only the stack shows which code is at fault.
                 if let [Match { hit, .. }] = &hits[..]
@@ -164,7 +165,7 @@ async fn ask(
                     backtrace.lines().skip(1).try_for_each(|line| output::line(line.into()))?;
                 }
             }
-            Answer::Note(note) => notes.print(note),
+            Answer::Note(note) => print_note(note),
             Answer::Failed { code, message } => {
                 failures.add(recording, queries::failure(id, code, &message))?
             }

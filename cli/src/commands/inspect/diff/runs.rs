@@ -10,7 +10,7 @@ use crate::output::divergence::debug_command;
 use crate::output::source::Source;
 use crate::output::{self, grouped, plain};
 use crate::work::local_replay;
-use crate::work::queries::Notes;
+use crate::work::queries::print_note;
 use anyhow::{Context, Result};
 use heddle_inspect::diff::interleavings::Interleavings;
 use heddle_inspect::diff::runs::{self, Line, ObservedRun, RunDiff, Suspect};
@@ -73,8 +73,7 @@ pub async fn run(cluster: &Cluster, names: [&str; 3], command: &Diff, format: Fo
         bad.forget_code();
     }
     let symbols = symbols::load(&opened[2]).await?;
-    let mut notes = Notes::default();
-    symbols.notes.iter().for_each(|note| notes.print(note.clone()));
+    symbols.notes.iter().for_each(|note| print_note(note.clone()));
     let diff = runs::diff([&a, &b], &bad, &symbols.table);
     let pc = diff.source_lines.first().map(|line| line.pc.0);
     let located = span::locate(&opened[2], pc, diff.first_icount).await.unwrap_or_default();
