@@ -42,6 +42,8 @@ const COPIES_MAX: usize = 1024;
 
 const AMBIGUOUS: &str = "a call may be missing, added or given to the wrong thread, because the registers do not show \
                          which thread a handler has resumed at the function's first instruction";
+const UNSEEN_STOP: &str = "a call without a caller may only resume a thread that had stopped at the function's first \
+                           instruction long before; check it with --spans 1";
 
 /// The answers for one span. Reading them may block.
 pub type Answers = Box<dyn Iterator<Item = Result<Answer>> + Send>;
@@ -105,14 +107,14 @@ pub(crate) async fn search(
         let end = if bounds.to_event == 0 { u64::MAX } else { bounds.to_icount };
         notes.extend(searcher.watch_copies(end.min(window.before)));
     }
-    let Found { verdicts, file, probe, lacks_internals, is_ambiguous } = match plan {
+    let Found { verdicts, file, probe, lacks_internals, uncertainty } = match plan {
         Some(plan) if search.is_backward && !plan.has_conditions() => {
             searcher.evaluate_last(bounds, window, plan).await?
         }
         Some(plan) => searcher.evaluate(bounds, window, plan).await?,
         None => searcher.replay(&bounds, window, None).await?,
     };
-    notes.extend(is_ambiguous.then(|| AMBIGUOUS.into()));
+    notes.extend(uncertainty.map(String::from));
     if lacks_internals {
         let mut losses = vec![];
         if matches!(&searcher.goal, Goal::Accesses(filter) if filter.is_write) {
@@ -153,8 +155,8 @@ struct Found {
     file: HitFile,
     probe: Option<Probe>,
     lacks_internals: bool,
-    /// Whether a wanted function is [ambiguous](heddle_observe::entries).
-    is_ambiguous: bool,
+    /// The note on the calls that were guessed.
+    uncertainty: Option<&'static str>,
 }
 
 impl Searcher<'_> {
@@ -241,7 +243,7 @@ impl Searcher<'_> {
             let fresh = plan.map(|plan| Probe::new(plan.clone(), window, loads.clone())).transpose()?;
             let (observed, probe) = probe(execution, bounds.clone(), job, fresh).await?;
             let mut doubtful = observed.counts.doubtful;
-            doubtful.retain(|_| handover.is_none() && bounds.from_icount > execution.first_icount());
+            doubtful.retain(|_| bounds.from_icount > execution.first_icount());
             // An answer from a summary has no note about the calls that may be missing.
             let is_complete = !(observed.counts.lacks_internals && symbols.table.has_running_linux());
             if let (Some(summaries), Some(mut summary)) =
@@ -256,7 +258,7 @@ impl Searcher<'_> {
             }
             let is_wanted = |function: &u64| matches!(goal, Goal::Calls(wanted) if wanted.contains(function));
             doubtful.retain(|[function, _]| is_wanted(function));
-            if !doubtful.is_empty() {
+            if !doubtful.is_empty() && handover.is_none() {
                 let earlier = handover.insert(self.handover(bounds).await?);
                 if doubtful
                     .iter()
@@ -270,7 +272,10 @@ impl Searcher<'_> {
                 file: HitFile::new(observed.hits)?,
                 probe,
                 lacks_internals: observed.counts.lacks_internals,
-                is_ambiguous: observed.counts.ambiguous.iter().any(is_wanted),
+                uncertainty: match observed.counts.ambiguous.iter().any(is_wanted) {
+                    true => Some(AMBIGUOUS),
+                    false => doubtful.iter().any(|[_, must_repeat]| *must_repeat == 0).then_some(UNSEEN_STOP),
+                },
             };
             let wanted = match goal {
                 Goal::Accesses(filter) if filter.is_write => add_doubts(&doubts, &found, filter, window)?,

@@ -189,13 +189,16 @@ impl CallTree {
         if exit != Exit::TrapReturn {
             return is_call;
         }
-        if pc == function {
-            let [is_calling, is_restarting] = self.entries.stopped.waiting_at(function, cursor.registers);
-            self.miscounted.extend((if is_call { is_restarting } else { is_calling }).then_some(function));
+        let is_known =
+            pc == function && self.entries.stopped.waiting_at(function, cursor.registers) != [false; 2];
+        let resumed =
+            self.entries.resume(pc, function, cursor.registers, core::mem::take(&mut cursor.is_loading));
+        // Both are only guesses if the trap precedes the span.
+        let is_deferred = matches!(self.nodes[cursor.node as usize].link, Link::Deferred(..));
+        if resumed == Some(!is_call) && (is_known || !is_deferred) && self.window.contains(icount) {
+            self.miscounted.insert(function);
         }
-        self.entries
-            .resume(pc, function, cursor.registers, core::mem::take(&mut cursor.is_loading))
-            .unwrap_or(is_call)
+        resumed.unwrap_or(is_call)
     }
 
     /// Takes the nodes out of the tree, and adds the ends of the stacks.

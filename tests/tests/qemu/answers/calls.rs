@@ -57,6 +57,28 @@ fn calls_that_the_registers_cannot_assign_have_a_note() {
 }
 
 #[test]
+fn thread_that_waits_longer_than_the_lookback_adds_no_call_without_a_note() {
+    // The first instruction of `add` faults, and its handler runs for 30 million instructions.
+    const SOURCE: &str = r#"void on_tick(void) {}
+        void on_fault(void) {
+            for (volatile int i = 0; i < 6000000; i++) {}
+            asm("csrs mstatus, %0; csrr t0, mepc; addi t0, t0, -4; csrw mepc, t0" : : "r"(0x2000) : "t0");
+        }
+        __attribute__((noipa)) void add(void) { asm("fadd.s f0, f0, f0"); }
+        void run(void) { asm("csrc mstatus, %0" : : "r"(0x6000)); add(); finish(); }"#;
+    let Some(guest) = Guest::new(BUILTIN) else { return };
+    guest.write("main.c", SOURCE);
+    guest.record("main.c -march=rv64gc");
+    guest.heddle("index guest --snapshots 8").expect(0);
+    for line in ["query guest calls add --spans 9", "query guest calls on_fault --spans 9"] {
+        let split = guest.heddle(line).expect(0);
+        assert_eq!(split.err.contains("--spans 1"), line.contains("add"), "{}", split.err);
+    }
+    let whole = guest.heddle("query guest calls add --spans 1").expect(0);
+    assert_eq!((whole.out.lines().count(), whole.err.contains("--spans 1")), (1, false), "{}", whole.err);
+}
+
+#[test]
 fn profile_says_when_threads_make_its_calls_inexact() {
     for (options, is_exact) in [("", true), ("-DTHREADS", false)] {
         let Some(guest) = Guest::new(RISCV64) else { return };
@@ -64,7 +86,7 @@ fn profile_says_when_threads_make_its_calls_inexact() {
         let output = guest.heddle("profile guest -o json").expect(0);
         let profile = output.json();
         let mut functions = profile["functions"].as_array().unwrap().iter();
-        let calls = &functions.find(|function| function["name"] == "count_down").unwrap()["calls"];
+        let calls = &functions.find(|function| function["function"] == "count_down").unwrap()["calls"];
         assert_eq!(output.err.contains("CALLS inexact"), !is_exact, "{}", output.err);
         assert!(*calls == 6000 || !is_exact, "{calls}");
     }
