@@ -40,19 +40,60 @@ pub fn from_guest_code(code: u16) -> u8 {
     if code == 0 { OK } else { code.to_le_bytes()[0].max(UNEXPECTED) }
 }
 
+/// The kind of an error, as `-o json` names it. Several kinds may share an exit code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ErrorKind {
+    /// The command line is invalid, or names a symbol or an icount that the recording does not have.
+    Usage,
+    /// A replay diverged.
+    Diverged,
+    /// A query has searched its whole range, and found nothing.
+    NoHits,
+    /// A selector matches nothing.
+    NoMatch,
+    /// The guest never reaches a position.
+    NoPosition,
+    /// A recording or another object does not exist.
+    NotFound,
+    /// Stored data is corrupt.
+    Corrupt,
+    /// A different emulator or release is required.
+    Incompatible,
+    /// The cluster is unreachable.
+    Unavailable,
+    /// The operation timed out, or was inconclusive.
+    Timeout,
+    /// The caller's credentials, role or label scope do not allow the operation.
+    Denied,
+    /// The user pressed Ctrl-C.
+    Interrupted,
+    /// Any other error.
+    Other,
+}
+
+impl ErrorKind {
+    /// Creates an error of this kind that makes the command exit with `code`.
+    pub fn error(self, code: u8, text: impl Into<String>) -> anyhow::Error {
+        anyhow::Error::new(Coded { code, kind: Some(self), text: text.into() })
+    }
+}
+
 /// An error that carries its own exit code.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 pub struct Coded {
     /// The exit code.
     pub code: u8,
+    /// The kind, if the exit code does not imply it.
+    pub kind: Option<ErrorKind>,
     /// The error message.
     pub text: String,
 }
 
 /// Creates an error that makes the command exit with `code`.
 pub fn coded(code: u8, text: impl Into<String>) -> anyhow::Error {
-    anyhow::Error::new(Coded { code, text: text.into() })
+    anyhow::Error::new(Coded { code, kind: None, text: text.into() })
 }
 
 fn code_of_status(status: &tonic::Status) -> u8 {
@@ -179,6 +220,26 @@ pub fn exit_code(error: &anyhow::Error) -> u8 {
     UNEXPECTED
 }
 
+/// Returns the kind of an error.
+pub fn error_kind(error: &anyhow::Error) -> ErrorKind {
+    if let Some(kind) = error.chain().find_map(|cause| cause.downcast_ref::<Coded>()?.kind) {
+        return kind;
+    }
+    match exit_code(error) {
+        _ if is_denied(error) => ErrorKind::Denied,
+        USAGE => ErrorKind::Usage,
+        DIVERGED => ErrorKind::Diverged,
+        NOTHING if error.chain().any(|cause| cause.is::<QueryError>()) => ErrorKind::NoPosition,
+        NOTHING => ErrorKind::NotFound,
+        CORRUPT => ErrorKind::Corrupt,
+        INCOMPATIBLE => ErrorKind::Incompatible,
+        NO_QUORUM => ErrorKind::Unavailable,
+        TIMEOUT => ErrorKind::Timeout,
+        INTERRUPTED => ErrorKind::Interrupted,
+        _ => ErrorKind::Other,
+    }
+}
+
 /// Returns the judgement that the error of a replay or hunt implies, or `None` for an error such as a corrupt block.
 pub fn judgement_of(error: &anyhow::Error) -> Option<Judgement> {
     match error.downcast_ref() {
@@ -269,5 +330,6 @@ mod tests {
             ClientError::Store(StoreError::Denied(String::new())).into(),
         ];
         assert!(denied.iter().all(|error| is_denied(error) && exit_code(error) == UNEXPECTED));
+        assert!(denied.iter().all(|error| error_kind(error) == ErrorKind::Denied));
     }
 }

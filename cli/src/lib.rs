@@ -60,13 +60,22 @@ fn start_with<F: Future<Output = anyhow::Result<u8>>>(
 ) -> ExitCode {
     heddle_node::host::user_settings::apply_own();
     let (args, warnings) = args::Args::parse_checked(std::env::args_os()).unwrap_or_else(|error| {
-        if error.use_stderr() {
-            work::batch::junit::invalidate(&Vec::from_iter(
-                std::env::args_os().map(|word| word.to_string_lossy().into()),
-            ));
+        if !error.use_stderr() {
+            error.exit()
         }
-        error.exit()
+        let words = Vec::from_iter(std::env::args_os().map(|word| word.to_string_lossy().into()));
+        work::batch::junit::invalidate(&words);
+        let _ = error.print();
+        if output::error::asks_for_json(&words) {
+            output::error::enable_json();
+            let text = error.to_string();
+            output::error::print_json(&exit::coded(exit::USAGE, text.trim_start_matches("error: ").trim_end()));
+        }
+        std::process::exit(exit::USAGE.into())
     });
+    if args.output == args::Format::Json {
+        output::error::enable_json();
+    }
     if prints_warnings(&args.command) {
         warnings.iter().for_each(|warning| output::eprint_line(format_args!("heddle: warning: {warning}")));
     }
@@ -112,7 +121,7 @@ fn block_on(service: &'static str, command: impl Future<Output = anyhow::Result<
             Err(error) => {
                 let code = exit::exit_code(&error);
                 if code != exit::OK {
-                    output::eprint_line(format_args!("heddle: {error:#}"));
+                    output::error::print(&error);
                 }
                 code
             }

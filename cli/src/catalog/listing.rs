@@ -6,7 +6,7 @@ use crate::catalog::scan::Scan;
 use crate::catalog::unreadable::warn_about_unreadable;
 use crate::catalog::views::{ReplayResults, recording_view};
 use crate::cluster::Cluster;
-use crate::exit::{NOTHING, USAGE, coded, is_denied, server_error};
+use crate::exit::{ErrorKind, NOTHING, USAGE, coded, is_denied, server_error};
 use crate::output;
 use anyhow::Result;
 use heddle_archive::format::is_current;
@@ -61,7 +61,7 @@ impl Query<'_> {
         });
         if views.is_empty() {
             if let Some(selector) = self.selector {
-                return Err(coded(NOTHING, format!("nothing matches the selector {selector}")));
+                return Err(ErrorKind::NoMatch.error(NOTHING, format!("nothing matches the selector {selector}")));
             }
             if let Some(name) = self.name {
                 return Err(coded(NOTHING, format!("nothing matches the name {name:?}")));

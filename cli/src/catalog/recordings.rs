@@ -6,7 +6,7 @@ use crate::catalog::selection::{self, Purpose};
 use crate::catalog::unreadable::warn_about_unreadable;
 use crate::catalog::views::recording_view;
 use crate::cluster::Cluster;
-use crate::exit::{NOTHING, OK, USAGE, coded, exit_code};
+use crate::exit::{ErrorKind, NOTHING, OK, USAGE, coded, exit_code};
 use crate::output::{self, counted, plain, quoted};
 use anyhow::Result;
 pub use heddle_coordinator_client::Recording;
@@ -69,7 +69,7 @@ pub(crate) async fn selected_for(
         let running = counted(matched, "matching recording");
         let text =
             format!("no finished recording matches the selector {selector}; skipped {running} in progress");
-        return Err(coded(NOTHING, text));
+        return Err(ErrorKind::NoMatch.error(NOTHING, text));
     }
     if list.len() < matched && matches!(purpose, Purpose::Use) {
         eprintln!("heddle: skipping {} in progress", counted(matched - list.len(), "matching recording"));

@@ -5,7 +5,7 @@ mod tests;
 
 use crate::catalog::scan::Scan;
 use crate::cluster::Cluster;
-use crate::exit::{NOTHING, USAGE, coded};
+use crate::exit::{ErrorKind, NOTHING, USAGE, coded};
 use crate::output::{self, plain, quoted};
 use anyhow::Result;
 pub use heddle_coordinator::selection::Selectable;
@@ -137,7 +137,7 @@ fn judge(selector: &Selector, diagnosis: &Diagnosis, noun: &str, purpose: Purpos
             problems.iter().map(|problem| format!("\n  {}", plain(&problem.text))).collect();
         let text = format!("no {noun} matches the selector {shown}{reasons}");
         let is_normal = matches!(purpose, Purpose::Retention { .. }) && misspelled.next().is_none();
-        return if is_normal { Ok(vec![text]) } else { Err(coded(NOTHING, text)) };
+        return if is_normal { Ok(vec![text]) } else { Err(ErrorKind::NoMatch.error(NOTHING, text)) };
     }
     if matches!(purpose, Purpose::Delete | Purpose::Retention { deletes: true })
         && let Some(problem) = misspelled.find(|problem| problem.is_negative)

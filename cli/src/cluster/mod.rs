@@ -5,7 +5,7 @@ mod jobs;
 
 pub use jobs::user_work;
 
-use crate::exit::{NO_QUORUM, USAGE, coded};
+use crate::exit::{ErrorKind, NO_QUORUM, USAGE, coded};
 use crate::local::embedded::{self, Embedded, TAKEOVER_TIMEOUT};
 use crate::local::{ClusterFile, FILE, TLS_DIR};
 use anyhow::{Context, Result};
@@ -268,7 +268,7 @@ fn explain_failure(url: &str, status: &tonic::Status) -> anyhow::Error {
         return coded(NO_QUORUM, reason);
     }
     if is_denied(status) {
-        return coded(NO_QUORUM, format!("the coordinator at {url} denies access: {reason}"));
+        return ErrorKind::Denied.error(NO_QUORUM, format!("the coordinator at {url} denies access: {reason}"));
     }
     // A plaintext client that connects to a TLS port gets only an obscure HTTP/2 error. A failure to connect, a
     // timeout and a standby's answer have another code.

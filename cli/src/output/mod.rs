@@ -1,6 +1,7 @@
 //! Prints results: tables for people, and JSON or YAML with the same structure for programs.
 
 pub mod divergence;
+pub(crate) mod error;
 pub(crate) mod file;
 pub(crate) mod links;
 pub(crate) mod picture;

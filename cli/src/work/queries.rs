@@ -4,7 +4,7 @@ use super::other_release::is_unsavable;
 use crate::args::{Format, PositionArg, Scheduling};
 use crate::catalog::recordings::Recording;
 use crate::cluster::{Cluster, user_work};
-use crate::exit::{DIVERGED, INCOMPATIBLE, NOTHING, USAGE, coded, server_error};
+use crate::exit::{ErrorKind, DIVERGED, INCOMPATIBLE, NOTHING, USAGE, coded, server_error};
 use crate::output::progress::Progress;
 use crate::output::{self, grouped, plain};
 use crate::work::local_replay;
@@ -249,7 +249,7 @@ async fn resolve(
     // A search with a range fails if the icounts of the console output are unknown.
     let target = v1::QueryTarget { before_icount: Some(u64::MAX), ..whole(recording.id()) };
     let icount = first_hit(start(cluster, query, vec![target], spans)?).await?;
-    icount.ok_or_else(|| coded(NOTHING, format!("the guest never {missing}")))
+    icount.ok_or_else(|| ErrorKind::NoPosition.error(NOTHING, format!("the guest never {missing}")))
 }
 
 /// Returns the icount of the first hit of a search.

@@ -30,7 +30,7 @@ pub async fn run_periodically(
         // Continue after an error, because the cluster or the archive may be available again in the next
         // iteration.
         let code = result.unwrap_or_else(|error| {
-            output::eprint_line(format_args!("heddle: {error:#}"));
+            output::error::print(&error);
             exit_code(&error)
         });
         first_failure = if first_failure == OK { code } else { first_failure };

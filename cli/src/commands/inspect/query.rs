@@ -8,7 +8,7 @@ use crate::args::{self, Format};
 use crate::catalog::recordings::{self, Recording, name_and_id};
 use crate::catalog::symbols::store_symbol_files;
 use crate::cluster::Cluster;
-use crate::exit::{NOTHING, OK, coded, exit_code};
+use crate::exit::{ErrorKind, NOTHING, OK, coded, exit_code};
 use crate::output::{self, counted};
 use crate::work::batch::with_events;
 use crate::work::locate::{self, Point};
@@ -35,7 +35,8 @@ impl Failures {
         if !self.continues {
             return Err(error);
         }
-        output::eprint_line(format_args!("heddle: {}: {error:#}", name_and_id(recording)));
+        let error = error.context(name_and_id(recording));
+        output::error::print(&error);
         // Code 4 would claim that the recording has no hits.
         let code = Some(exit_code(&error)).filter(|code| *code != NOTHING).unwrap_or(crate::exit::UNEXPECTED);
         self.count += 1;
@@ -173,7 +174,7 @@ async fn ask(
         }
     }
     match (failures.count, count) {
-        (0, 0) => Err(coded(NOTHING, no_hits + hint)),
+        (0, 0) => Err(ErrorKind::NoHits.error(NOTHING, no_hits + hint)),
         (0, _) => Ok(OK),
         (failed, _) => {
             let text = format!("the query failed for {failed} of {}", counted(recordings.len(), "recording"));

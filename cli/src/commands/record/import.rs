@@ -36,7 +36,7 @@ pub async fn run(cluster: &Cluster, command: Import, format: Format) -> Result<u
             Ok(id) => ids.push(id),
             Err(error) if files.len() == 1 => return Err(error),
             Err(error) => {
-                output::eprint_line(format_args!("heddle: {error:#}"));
+                output::error::print(&error);
                 code = if code == OK { exit_code(&error) } else { code };
             }
         }
