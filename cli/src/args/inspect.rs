@@ -87,9 +87,9 @@ pub struct Debug {
     /// the address can connect.
     #[arg(long, value_name = "HOST:PORT")]
     pub listen: Option<String>,
-    /// Allow the QEMU that the file contains to run on this machine, in a sandbox. It is a program from the file's sender.
-    #[arg(long)]
-    pub trust_emulator: bool,
+    /// The consent to run an exported file's emulator.
+    #[command(flatten)]
+    pub emulator: super::EmulatorTrust,
     /// Write a launch configuration for VS Code into ./.vscode, instead of waiting for gdb.
     ///
     /// To run gdb commands before each session, such as `set substitute-path`, list them under `commands` in the
@@ -110,7 +110,7 @@ pub struct Debug {
 /// The arguments of `heddle state`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct State {
-    /// Name or id of the recording.
+    /// Name or id of the recording, or a file from `heddle export`, which is imported first.
     pub recording: String,
     /// Position to inspect, such as 400M, end-1M, 7.5s, main or 'text:Run /init'.
     #[arg(long, value_name = "POSITION", long_help = position_help!("Position to inspect"))]
@@ -142,12 +142,15 @@ pub struct State {
     /// The additional symbols.
     #[command(flatten)]
     pub symbols: super::ExtraSymbols,
+    /// The consent to run an exported file's emulator.
+    #[command(flatten)]
+    pub emulator: super::EmulatorTrust,
 }
 
 /// The arguments of `heddle dump`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Dump {
-    /// Name or id of the recording.
+    /// Name or id of the recording, or a file from `heddle export`, which is imported first.
     pub recording: String,
     /// Position to dump, such as 400M, end, panic or 'text:Oops'.
     #[arg(long, value_name = "POSITION", long_help = position_help!("Position to dump"))]
@@ -169,7 +172,7 @@ pub struct Dump {
 /// The arguments of `heddle events`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Events {
-    /// Name or id of the recording.
+    /// Name or id of the recording, or a file from `heddle export`, which is imported first.
     pub recording: String,
     /// Print only events of this kind, such as block, char or clock-host.
     #[arg(long)]
@@ -212,7 +215,7 @@ pub struct Diff {
 /// The arguments of `heddle plot`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Plot {
-    /// Name or id of the recording.
+    /// Name or id of the recording, or a file from `heddle export`, which is imported first.
     pub recording: String,
     /// Image file to write, ending in .svg or .png. In this command, -o means --out and not --output.
     #[arg(short = 'o', long = "out", value_name = "FILE")]

@@ -43,7 +43,7 @@ pub use man::{ManPage, man_pages};
 pub use policy::{PolicyCommand, PolicySettings, RunPolicy};
 pub use query::{ExtraSymbols, Profile, Query, Symbols};
 pub use record::{Record, RecordBuiltin, RecordCommon, RecordQemu, Repeat};
-pub use recordings::{Delete, Export, Import, Label, Undelete};
+pub use recordings::{Delete, EmulatorTrust, Export, Import, Label, Undelete};
 pub use replay::{Hunt, Index, Replay};
 pub use run::Run;
 pub use values::{

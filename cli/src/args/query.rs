@@ -21,7 +21,7 @@ pub struct ExtraSymbols {
 /// The arguments of `heddle query`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Query {
-    /// Name or id of the recording (unless you give --selector), followed by the question.
+    /// Name, id or exported file of the recording (unless you give --selector), followed by the question.
     #[arg(required = true, value_name = "RECORDING> <QUESTION", num_args = 1..)]
     pub words: Vec<String>,
     /// Ask all recordings that match this selector, such as 'suite=nightly,age<7d'.
@@ -90,12 +90,15 @@ pub struct Query {
     /// The additional symbols.
     #[command(flatten)]
     pub symbols: ExtraSymbols,
+    /// The consent to run an exported file's emulator.
+    #[command(flatten)]
+    pub emulator: super::EmulatorTrust,
 }
 
 /// The arguments of `heddle profile`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Profile {
-    /// Name or id of the recording.
+    /// Name or id of the recording, or a file from `heddle export`, which is imported first.
     pub recording: String,
     /// Show how the recording differs from this one, which is the baseline.
     ///

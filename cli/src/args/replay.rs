@@ -13,7 +13,7 @@ const LOCAL: &str = "Options that replay in this process instead of on a node";
 #[derive(ClapArgs, Debug, Clone)]
 #[command(group = clap::ArgGroup::new("upload").args(["against", "plugin"]))]
 pub struct Replay {
-    /// Name or id of the recording.
+    /// Name or id of the recording, or a file from `heddle export`, which is imported first.
     #[arg(required_unless_present = "selector", default_value = "", hide_default_value = true)]
     pub recording: String,
     /// Split the recording at its snapshots into at most this many spans (sections), and replay them in
@@ -104,6 +104,9 @@ pub struct Replay {
     /// elsewhere.
     #[arg(long, value_name = "POSITION", conflicts_with_all = ["spans", "console", "qemu"], help_heading = LOCAL)]
     pub to: Option<PositionArg>,
+    /// The consent to run an exported file's emulator.
+    #[command(flatten)]
+    pub emulator: super::EmulatorTrust,
 }
 
 impl Replay {

@@ -1,8 +1,9 @@
 //! Imports a file that `heddle export` wrote, with the emulator and the source files that it may carry.
 
+use crate::catalog::recordings::{self, Recording};
 use crate::catalog::{labels, trash};
 use crate::cluster::Cluster;
-use crate::exit::{CORRUPT, USAGE, coded, is_denied};
+use crate::exit::{CORRUPT, NOTHING, USAGE, coded, exit_code, is_denied};
 use crate::output::{counted, eprint_line, plain};
 use anyhow::{Context, Result};
 use heddle_node::qemu::install::discovery;
@@ -18,6 +19,24 @@ use tokio::task::spawn_blocking;
 
 /// The extension of exported recordings.
 pub const EXTENSION: &str = "heddle";
+
+/// Returns the recording with the given name or, if there is none, imports the file with that name.
+pub async fn find_or_import(cluster: &Cluster, name: &str, trusts_emulator: bool) -> Result<Recording> {
+    let path = Path::new(name);
+    // A guest's own files often have the name of its recording.
+    let is_export = path.extension() == Some(EXTENSION.as_ref()) || name.contains('/');
+    match recordings::find(&cluster.store, name).await {
+        Err(error) if is_export && exit_code(&error) == NOTHING && path.is_file() => {
+            let id = Box::pin(import_file(cluster, path, &BTreeMap::new(), trusts_emulator)).await?;
+            Ok(Recording::from_row(cluster.store.get(id).await?)?)
+        }
+        Ok(_) if trusts_emulator => Err(coded(
+            USAGE,
+            "--trust-emulator needs the exported file, because the store does not keep its emulator",
+        )),
+        found => found,
+    }
+}
 
 /// Imports a file, and adds `labels`. Verifies the whole file before it stores anything. `trusts_emulator` is the user's
 /// consent to run the file's emulator.
@@ -90,7 +109,7 @@ fn unpack(manifest: &Manifest, attachments: &Attachments, trusts_emulator: bool)
         }
         Some(_) if imported::find(&manifest.build).is_some() => {}
         Some(_) => eprint_line(format_args!(
-            "heddle: note: the file contains its emulator, {build}; if you trust the sender, pass --trust-emulator to use it"
+            "heddle: note: the file contains its emulator, {build}; if you trust the sender, import it with --trust-emulator"
         )),
     }
     Ok(())

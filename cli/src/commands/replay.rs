@@ -13,6 +13,7 @@ pub(super) mod wait;
 
 use crate::args::{Format, Replay};
 use crate::catalog::emulators;
+use crate::catalog::import::find_or_import;
 use crate::catalog::recordings::{self, Recording};
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{DIVERGED, OK, USAGE, coded, exit_code, judgement_of};
@@ -64,10 +65,11 @@ pub async fn run(cluster: &Cluster, mut command: Replay, format: Format) -> Resu
     if let Some(selector) = &command.selector {
         return selected::run(cluster, &command, selector, format).await;
     }
-    let recording = recordings::find(&cluster.store, &command.recording).await?;
     if command.dry_run {
+        let recording = recordings::find(&cluster.store, &command.recording).await?;
         return recordings::print_dry_run(&[recording], "replayed", format);
     }
+    let recording = find_or_import(cluster, &command.recording, command.emulator.is_trusted).await?;
     if let Some(argument) = &command.plugin {
         return plugin::run(cluster, &recording, &command, argument).await;
     }

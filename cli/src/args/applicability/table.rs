@@ -314,6 +314,7 @@ pub(super) const TABLE: &[Entry] = &[
                 "it prints the plugin's output and starts no job",
             ),
             warn("--junit", DRY_RUN, "there are no results to report"),
+            refuse("--trust-emulator", DRY_RUN, "no file is imported"),
             warn("--fail-fast --max-hunts", ONE_RECORDING, "it applies to a batch"),
             warn(
                 "--show-icount --qemu",
@@ -361,13 +362,18 @@ pub(super) const TABLE: &[Entry] = &[
         rules: &[warn("--limit", mode("with a name", "NAME !TYPE~job"), "a name selects one row")],
     },
     Entry {
+        commands: "query, replay",
+        effective: "",
+        rules: &[refuse("--trust-emulator", mode("with --selector", "--selector"), "no file is imported")],
+    },
+    Entry {
         commands: "debug",
         effective: "--at --listen --qemu --symbols --trust-emulator --editor --gdb",
         rules: &[],
     },
     Entry {
         commands: "state",
-        effective: "--at --hart --memory --virtual --devices --qemu --symbols",
+        effective: "--at --hart --memory --virtual --devices --qemu --symbols --trust-emulator",
         rules: &[],
     },
     Entry { commands: "dump", effective: "--at --to --hart --qemu --symbols", rules: &[] },

@@ -3,11 +3,10 @@
 mod editor;
 
 use crate::args::{Debug, Format};
-use crate::catalog::import::{EXTENSION, import_file};
+use crate::catalog::import::find_or_import;
 use crate::catalog::recordings;
-use crate::catalog::recordings::Recording;
 use crate::cluster::{Access, Cluster};
-use crate::exit::{NOTHING, OK, USAGE, coded, exit_code};
+use crate::exit::OK;
 use crate::output;
 use crate::output::divergence::location;
 use crate::output::source::Source;
@@ -21,8 +20,6 @@ use heddle_node::control::Control;
 use heddle_node::control::gdb_server::{DebugOptions, GdbTarget};
 use heddle_node::transfer::sources;
 use serde::Serialize;
-use std::collections::BTreeMap;
-use std::path::Path;
 
 /// The time after which the user is told why the command is slow.
 const SLOW_SYMBOLS: std::time::Duration = std::time::Duration::from_secs(5);
@@ -46,7 +43,7 @@ struct SessionView<'a> {
 
 /// Replays up to `--at` and serves gdb until the user presses Ctrl-C or gdb kills the guest.
 pub async fn run(cluster: &Cluster, command: Debug, access: Access<'_>, format: Format) -> Result<u8> {
-    let recording = find_or_import(cluster, &command).await?;
+    let recording = find_or_import(cluster, &command.recording, command.emulator.is_trusted).await?;
     if recording.manifest.builtin().is_some() {
         recordings::reject_qemu_option(&command.qemu, &command.recording)?;
     }
@@ -88,24 +85,6 @@ pub async fn run(cluster: &Cluster, command: Debug, access: Access<'_>, format: 
     print(&command.recording, &server.target, &source, format)?;
     server.serve_until(stop).await?;
     Ok(OK)
-}
-
-/// Returns the recording with the given name or, if there is none, imports the file with that name.
-async fn find_or_import(cluster: &Cluster, command: &Debug) -> Result<Recording> {
-    let path = Path::new(&command.recording);
-    // A guest's own files often have the name of its recording.
-    let is_export = path.extension() == Some(EXTENSION.as_ref()) || command.recording.contains('/');
-    match recordings::find(&cluster.store, &command.recording).await {
-        Err(error) if is_export && exit_code(&error) == NOTHING && path.is_file() => {
-            let id = import_file(cluster, path, &BTreeMap::new(), command.trust_emulator).await?;
-            Ok(Recording::from_row(cluster.store.get(id).await?)?)
-        }
-        Ok(_) if command.trust_emulator => Err(coded(
-            USAGE,
-            "--trust-emulator needs the exported file, because the store does not keep its emulator",
-        )),
-        found => found,
-    }
 }
 
 fn print(name: &str, target: &GdbTarget, source: &Source, format: Format) -> Result<()> {

@@ -6,6 +6,7 @@ mod reruns;
 mod runs;
 
 use crate::args::{Diff, Format};
+use crate::catalog::import::find_or_import;
 use crate::catalog::recordings;
 use crate::catalog::run_ending::has_failed;
 use crate::cluster::Cluster;
@@ -45,8 +46,8 @@ pub async fn run(cluster: &Cluster, command: Diff, format: Format) -> Result<u8>
         }
         None => {}
     }
-    let a = recordings::find(&cluster.store, &command.a).await?;
-    let b = recordings::find(&cluster.store, &command.b).await?;
+    let a = find_or_import(cluster, &command.a, false).await?;
+    let b = find_or_import(cluster, &command.b, false).await?;
     recordings::ensure_events(&a).or_else(|_| recordings::ensure_events(&b))?;
     if !logs::has_comparable_digests(&a.manifest, &b.manifest) {
         eprintln!(

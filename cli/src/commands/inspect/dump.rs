@@ -1,6 +1,7 @@
 //! `heddle dump`: writes the registers and the memory at a position as an ELF core file.
 
 use crate::args::{self, Format};
+use crate::catalog::import::find_or_import;
 use crate::catalog::recordings;
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
@@ -44,7 +45,7 @@ struct DumpView<'a> {
 pub async fn run(cluster: &Cluster, command: args::Dump, format: Format) -> Result<u8> {
     let path = &command.to;
     check_destination(path)?;
-    let recording = recordings::find(&cluster.store, &command.recording).await?;
+    let recording = find_or_import(cluster, &command.recording, false).await?;
     if recording.manifest.builtin().is_some() {
         recordings::reject_qemu_option(&command.qemu, &command.recording)?;
     }

@@ -1,7 +1,7 @@
 //! `heddle events`: prints the events of a recording.
 
 use crate::args::{Events, Format};
-use crate::catalog::recordings;
+use crate::catalog::import::find_or_import;
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
 use crate::output;
@@ -39,7 +39,7 @@ pub async fn run(cluster: &Cluster, command: Events, format: Format) -> Result<u
             })?)
         }
     };
-    let recording = recordings::find(&cluster.store, &command.recording).await?;
+    let recording = find_or_import(cluster, &command.recording, false).await?;
     let from = local_replay::icount(cluster, &recording, &command.from).await?;
     let to = match &command.to {
         Some(to) => local_replay::icount(cluster, &recording, to).await?,

@@ -5,7 +5,7 @@
 //! too few host clock readings, the horizontal axis is the icount instead.
 
 use crate::args::Plot;
-use crate::catalog::recordings;
+use crate::catalog::import::find_or_import;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, USAGE, coded};
 use crate::output::counted;
@@ -36,7 +36,7 @@ pub async fn run(cluster: &Cluster, command: Plot) -> Result<u8> {
             format!("cannot write {}: the file name must end in .svg or .png", command.out.display()),
         ));
     }
-    let recording = recordings::find(&cluster.store, &command.recording).await?;
+    let recording = find_or_import(cluster, &command.recording, false).await?;
     let events = log::read_all(&cluster.store, recording.id()).await?;
     if events.is_empty() {
         return Err(coded(NOTHING, "the recording has no events"));

@@ -5,7 +5,8 @@ mod lcov;
 mod pprof;
 
 use crate::args::{self, Format};
-use crate::catalog::recordings::{self, Recording};
+use crate::catalog::import::find_or_import;
+use crate::catalog::recordings::{Recording};
 use crate::catalog::symbols::store_symbol_files;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, USAGE, coded};
@@ -87,7 +88,7 @@ impl Totals<'_> {
 pub async fn run(cluster: &Cluster, command: args::Profile, format: Format) -> Result<u8> {
     let mut recordings = vec![];
     for name in [&command.recording].into_iter().chain(&command.against) {
-        recordings.push(recordings::find(&cluster.store, name).await?);
+        recordings.push(find_or_import(cluster, name, false).await?);
     }
     [&command.flamegraph, &command.folded, &command.pprof, &command.lcov]
         .into_iter()

@@ -5,6 +5,7 @@ mod question;
 pub(super) mod races;
 
 use crate::args::{self, Format};
+use crate::catalog::import::find_or_import;
 use crate::catalog::recordings::{self, Recording, name_and_id};
 use crate::catalog::symbols::store_symbol_files;
 use crate::cluster::Cluster;
@@ -59,7 +60,7 @@ async fn ask(
     let (name, search) = question::parse(&command, format)?;
     let recordings = match &command.selector {
         Some(selector) => with_events(recordings::selected(cluster, selector).await?, selector)?,
-        None => vec![recordings::find(&cluster.store, name).await?],
+        None => vec![find_or_import(cluster, name, command.emulator.is_trusted).await?],
     };
     let symbol_files = store_symbol_files(cluster, &command.symbols, &recordings).await?;
     let is_selection = command.selector.is_some();

@@ -1,6 +1,7 @@
 //! `heddle state`: prints the backtrace, registers, memory and device state of a guest at one icount.
 
 use crate::args::{Format, MEMORY_RANGE_MAX, State};
+use crate::catalog::import::find_or_import;
 use crate::catalog::recordings;
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
@@ -39,7 +40,7 @@ struct StateView<'a, T> {
 /// Replays up to `--at` and prints the machine's state there.
 pub async fn run(cluster: &Cluster, command: State, format: Format) -> Result<u8> {
     let name = &command.recording;
-    let recording = recordings::find(&cluster.store, name).await?;
+    let recording = find_or_import(cluster, name, command.emulator.is_trusted).await?;
     let is_qemu = recording.manifest.qemu().is_some();
     if is_qemu && command.show_devices {
         return Err(coded(USAGE, "--devices applies only to recordings of the built-in machine"));

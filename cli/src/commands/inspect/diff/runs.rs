@@ -1,7 +1,7 @@
 //! `heddle diff GOOD GOOD BAD`: shows what distinguishes a bad run from two good runs.
 
 use crate::args::{Diff, Format};
-use crate::catalog::recordings;
+use crate::catalog::import::find_or_import;
 use crate::catalog::run_ending::has_failed;
 use crate::cluster::Cluster;
 use crate::commands::inspect::query::races::{self, RaceView};
@@ -48,7 +48,7 @@ struct DiffView<'a> {
 pub async fn run(cluster: &Cluster, names: [&str; 3], command: &Diff, format: Format) -> Result<u8> {
     let mut opened = vec![];
     for name in names {
-        let recording = recordings::find(&cluster.store, name)
+        let recording = find_or_import(cluster, name, false)
             .await
             .with_context(|| format!("cannot replay {}", plain(name)))?;
         opened.push(
