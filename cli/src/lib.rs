@@ -69,7 +69,10 @@ fn start_with<F: Future<Output = anyhow::Result<u8>>>(
         if output::error::asks_for_json(&words) {
             output::error::enable_json();
             let text = error.to_string();
-            output::error::print_json(&exit::coded(exit::USAGE, text.trim_start_matches("error: ").trim_end()));
+            output::error::print_json(&exit::coded(
+                exit::USAGE,
+                text.trim_start_matches("error: ").trim_end(),
+            ));
         }
         std::process::exit(exit::USAGE.into())
     });

@@ -38,6 +38,9 @@ pub const SERIES: &str = "series";
 /// The key of the label that all recordings of one `heddle exec` share.
 pub const EXEC: &str = "exec";
 
+/// The key of the label that names the test which started a guest.
+pub const TEST: &str = "test";
+
 /// The policy that decides which recordings of a repeated guest are kept. Failed runs are always kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

@@ -126,6 +126,8 @@ impl Embedded {
     pub fn command(&self) -> Command {
         let mut command = Command::new(program());
         command.env("XDG_DATA_HOME", self.dir.path()).env_remove("HEDDLE_CLUSTER");
+        // A stand-in would label its guest with the name of this test.
+        command.env_remove("NEXTEST_TEST_NAME");
         command
     }
 

@@ -6,6 +6,8 @@ use heddle_proto::manifest::Sleep;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+const REPEAT: &str = "Options for catching a rare failure";
+
 /// The options that `exec` and `shim` share.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct StandInOptions {
@@ -38,12 +40,18 @@ pub struct Exec {
     /// The options of the stand-ins.
     #[command(flatten)]
     pub stand_ins: StandInOptions,
-    /// When to keep the recordings.
+    /// Recordings to keep. The default is `all`, or `fail` with --repeat.
     ///
     /// A command that was interrupted by a signal counts as failed. If it exits with 0, Heddle exits with 128 plus the
     /// number of the signal.
-    #[arg(long, value_name = "POLICY", default_value = "all")]
-    pub keep: KeepRecordings,
+    #[arg(long, value_name = "POLICY")]
+    pub keep: Option<KeepRecordings>,
+    /// Give each recording the outcome of its test, from this JUnit file that the command writes.
+    ///
+    /// If the file is missing, stale or damaged, or lacks a guest's test, Heddle warns and keeps the recording. The file
+    /// may have up to 1 GiB.
+    #[arg(long, value_name = "FILE")]
+    pub results: Option<PathBuf>,
     /// Replay the kept recordings after the command has ended. Exits with 3 if the command passed but a recording
     /// cannot be replayed.
     ///
@@ -57,17 +65,49 @@ pub struct Exec {
     /// root, that needs a user namespace, in which sudo does not work and other users' files belong to nobody.
     #[arg(long, value_name = "FILE")]
     pub qemu: Vec<PathBuf>,
+    /// Vary the timing of every guest to expose races. This is the default with --repeat.
+    ///
+    /// The default seed is a random one. Each further run of --repeat uses the next seed.
+    #[arg(long, value_name = "SEED", num_args = 0..=1, require_equals = true, help_heading = REPEAT)]
+    pub chaos: Option<Option<u64>>,
+    /// Do not vary the guests' timing, even with --repeat.
+    #[arg(long, conflicts_with = "chaos", help_heading = REPEAT)]
+    pub no_chaos: bool,
+    /// Run the command this many times, one run after another, and print the failure rate of each test.
+    ///
+    /// Every run receives the same piped input. Heddle exits as the command did in its first failed run, or with 3 if only
+    /// --results shows a failure.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..), help_heading = REPEAT)]
+    pub repeat: Option<u32>,
+    /// Stop repeating after the first failed run.
+    ///
+    /// If a failed test has not passed twice by then, Heddle runs the command up to twice more without chaos, for `heddle
+    /// diff`. It then restores the failed run's file of --results, but no other file that the command writes.
+    #[arg(long, requires = "repeat", help_heading = REPEAT)]
+    pub until_fail: bool,
     /// Command to run, and its arguments.
     #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,
 }
 
+impl Exec {
+    /// Returns the recordings to keep.
+    pub fn keep(&self) -> KeepRecordings {
+        self.keep.unwrap_or(if self.repeat.is_some() { KeepRecordings::Fail } else { KeepRecordings::All })
+    }
+
+    /// Returns whether the exit code depends on the recordings too.
+    pub fn needs_guests(&self) -> bool {
+        self.verify || self.stand_ins.strict
+    }
+}
+
 /// A value of `heddle exec --keep`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum KeepRecordings {
-    /// Always.
+    /// Every recording.
     All,
-    /// Only if the command fails.
+    /// Those of a failed command or, with --results, of a failed test. With --repeat, also two passing runs of that test.
     Fail,
 }
 

@@ -25,6 +25,7 @@ mod replay;
 mod run;
 #[cfg(test)]
 mod tests;
+mod text_file;
 mod values;
 
 pub use archive::{Apply, Archive, ArchiveTargets, Audit, Backup, Restore, Set};
@@ -43,9 +44,10 @@ pub use man::{ManPage, man_pages};
 pub use policy::{PolicyCommand, PolicySettings, RunPolicy};
 pub use query::{ExtraSymbols, Profile, Query, Symbols};
 pub use record::{Record, RecordBuiltin, RecordCommon, RecordQemu, Repeat};
-pub use recordings::{Delete, EmulatorTrust, Export, Import, Label, Undelete};
-pub use replay::{Hunt, Index, Replay};
+pub use recordings::{Delete, Export, Import, Label, Undelete};
+pub use replay::{EmulatorTrust, Hunt, Index, Replay};
 pub use run::Run;
+pub use text_file::decode_text;
 pub use values::{
     MEMORY_RANGE_MAX, PositionArg, ValueError, nonzero_seconds, nonzero_size, unambiguous_seconds,
 };

@@ -93,14 +93,6 @@ pub struct Export {
     pub perfetto: Option<PathBuf>,
 }
 
-/// The option of the commands that replay an exported file.
-#[derive(ClapArgs, Debug, Clone, Default)]
-pub struct EmulatorTrust {
-    /// Allow the QEMU that the file contains to run on this machine, in a sandbox. It is a program from the file's sender.
-    #[arg(long = "trust-emulator", id = "trust_emulator")]
-    pub is_trusted: bool,
-}
-
 /// The arguments of `heddle import`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Import {

@@ -61,7 +61,9 @@ impl Query<'_> {
         });
         if views.is_empty() {
             if let Some(selector) = self.selector {
-                return Err(ErrorKind::NoMatch.error(NOTHING, format!("nothing matches the selector {selector}")));
+                return Err(
+                    ErrorKind::NoMatch.error(NOTHING, format!("nothing matches the selector {selector}"))
+                );
             }
             if let Some(name) = self.name {
                 return Err(coded(NOTHING, format!("nothing matches the name {name:?}")));

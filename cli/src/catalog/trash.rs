@@ -5,7 +5,7 @@ use crate::catalog::recordings::{self, Recording, require_labels};
 use crate::catalog::selection::{self, Purpose, Selectable};
 use crate::catalog::views::recording_views;
 use crate::cluster::Cluster;
-use crate::exit::{ErrorKind, NOTHING, coded, exit_code};
+use crate::exit::{ErrorKind, NOTHING, exit_code};
 use crate::output::quoted;
 use anyhow::Result;
 use heddle_archive::format::labels_of;
@@ -43,7 +43,8 @@ pub async fn selected(cluster: &Cluster, selector: &Selector, purpose: Purpose) 
     let mut recordings = matching(&views, recordings, selector, purpose.unix_ms(cluster).await?);
     if recordings.is_empty() {
         let selector = quoted(&selector.to_string());
-        return Err(ErrorKind::NoMatch.error(NOTHING, format!("no recording in the trash matches the selector {selector}")));
+        return Err(ErrorKind::NoMatch
+            .error(NOTHING, format!("no recording in the trash matches the selector {selector}")));
     }
     if purpose == Purpose::Delete {
         require_labels(selector, &mut recordings);

@@ -268,7 +268,8 @@ fn explain_failure(url: &str, status: &tonic::Status) -> anyhow::Error {
         return coded(NO_QUORUM, reason);
     }
     if is_denied(status) {
-        return ErrorKind::Denied.error(NO_QUORUM, format!("the coordinator at {url} denies access: {reason}"));
+        return ErrorKind::Denied
+            .error(NO_QUORUM, format!("the coordinator at {url} denies access: {reason}"));
     }
     // A plaintext client that connects to a TLS port gets only an obscure HTTP/2 error. A failure to connect, a
     // timeout and a standby's answer have another code.

@@ -10,8 +10,13 @@ static WANTS_JSON: AtomicBool = AtomicBool::new(false);
 /// The JSON form of an error.
 #[derive(Serialize)]
 struct ErrorView<'a> {
+    /// `no-hits` for a query that found nothing, `no-match` for a selector, `no-position` for a position that the guest never
+    /// reaches, and `not-found` for a name. The others are `usage`, `diverged`, `corrupt`, `incompatible`, `unavailable`,
+    /// `timeout`, `denied`, `interrupted` and `other`.
     kind: ErrorKind,
+    /// The text of the error, which may change between releases.
     message: &'a str,
+    /// The exit code that the error causes.
     exit_code: u8,
 }
 
@@ -39,7 +44,9 @@ pub fn print_json(error: &anyhow::Error) {
 pub fn asks_for_json(words: &[String]) -> bool {
     let own = words.split(|word| word == "--").next().unwrap_or_default();
     own.iter().any(|word| matches!(word.as_str(), "-ojson" | "-o=json" | "--output=json"))
-        || own.array_windows().any(|[option, value]| matches!(option.as_str(), "-o" | "--output") && value == "json")
+        || own
+            .array_windows()
+            .any(|[option, value]| matches!(option.as_str(), "-o" | "--output") && value == "json")
 }
 
 #[cfg(test)]

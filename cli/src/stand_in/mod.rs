@@ -14,13 +14,14 @@ pub mod cover;
 pub mod daemon;
 pub mod front;
 mod link;
-mod naming;
+pub mod naming;
 pub mod outage;
 mod pending_writes;
 mod pid_file;
 pub mod recorder;
 pub mod report;
 pub mod script;
+pub mod test_name;
 
 use heddle_node::host::user_settings;
 use heddle_node::qemu::install::builds::{PROBE_VARIABLE, STAND_IN_ANSWER};

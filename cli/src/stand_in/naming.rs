@@ -1,10 +1,13 @@
-//! Names a recording after the guest that a QEMU command line runs.
+//! Names a recording after the guest that a QEMU command line runs, and numbers the guests of a name or a test.
 
+use heddle_proto::Hash;
 use std::fs::File;
 use std::io::{Seek, Write};
 use std::path::Path;
 
 const NAME_CHARS_MAX: usize = 64;
+/// The directory of the files that count the guests of each test.
+const TESTS_DIR: &str = "tests";
 /// The options that may identify a guest, best first, each with the property that holds the name or path.
 const SOURCES: [(&str, Option<&str>); 10] = [
     ("name", Some("guest=")),
@@ -47,18 +50,29 @@ pub fn guest_name(arguments: &[String]) -> String {
 
 /// Returns `name` for the first guest of a run that asks for it, and `name-2`, `name-3` and so on for later ones.
 pub fn numbered(run_dir: &Path, name: &str) -> String {
-    // Appending is atomic, so the position after the write counts the guests.
-    let count =
-        File::options().create(true).append(true).open(run_dir.join(format!("name-{name}"))).and_then(
-            |mut file| {
-                file.write_all(b".")?;
-                file.stream_position()
-            },
-        );
-    match count {
-        Ok(number @ 2..) => format!("{name}-{number}"),
+    match count(&run_dir.join(format!("name-{name}"))) {
+        Some(number @ 2..) => format!("{name}-{number}"),
         _ => name.into(),
     }
+}
+
+/// Counts a guest of `test`, and returns the number of earlier ones in this run of the command.
+pub fn earlier_guests(run_dir: &Path, test: &str) -> u64 {
+    let dir = run_dir.join(TESTS_DIR);
+    let _may_exist = std::fs::create_dir(&dir);
+    count(&dir.join(Hash::of(test.as_bytes()).to_string())).map_or(0, |count| count - 1)
+}
+
+/// Restarts the counts of [`earlier_guests`].
+pub fn forget_tests(run_dir: &Path) {
+    let _may_be_missing = std::fs::remove_dir_all(run_dir.join(TESTS_DIR));
+}
+
+/// Increments the count in a file, and returns it.
+fn count(path: &Path) -> Option<u64> {
+    // Appending is atomic, so the position after the write is the count.
+    let mut file = File::options().create(true).append(true).open(path).ok()?;
+    file.write_all(b".").and_then(|()| file.stream_position()).ok()
 }
 
 #[cfg(test)]

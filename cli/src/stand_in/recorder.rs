@@ -10,6 +10,7 @@ use super::pending_writes;
 use super::pid_file::PidFile;
 use super::report::{End, Reporter, State};
 use super::script::Script;
+use super::test_name::TestName;
 use crate::catalog::run_ending::{self, Changes};
 use crate::cluster::{Cluster, is_outage};
 use crate::exit::OK;
@@ -17,13 +18,14 @@ use crate::process::signals::Signals;
 use anyhow::{Context, Result, ensure};
 use heddle_link::private::private_dir;
 use heddle_link::tls::Credentials;
+use heddle_node::control::chaos;
 use heddle_node::control::console::{Console, GuestEnd, Watermarks};
 use heddle_node::delivery::change::{Action, Change};
 use heddle_node::delivery::{OutagePolicy, Recorded};
 use heddle_node::host::user_settings::close_inherited_files;
 use heddle_node::qemu::install::builds::UnknownMachine;
 use heddle_node::qemu::record::{self, Caller, MissingFile, Planned, QemuExit, QemuRequest, RejectedByQemu};
-use heddle_proto::run::{RunFailure, RunOptions, RunOutcome};
+use heddle_proto::run::{RunFailure, RunOptions, RunOutcome, TEST};
 use heddle_qemu::command::{Cpus, PlanMode, StdinUse};
 use heddle_store::StoreError;
 use parking_lot::Mutex;
@@ -51,6 +53,8 @@ const OUTBOX_BYTES: u64 = 256 << 20;
 const START_GRACE: Duration = Duration::from_secs(2);
 /// That time for a QEMU with a listening socket. It may be waiting for a client, which may wait for its message.
 const SERVER_START_GRACE: Duration = Duration::from_millis(300);
+/// The distance between the chaos seeds of one test's guests. It is odd, so that they also differ in speed.
+const SEED_STRIDE: u64 = 1_000_003;
 const POLL: Duration = Duration::from_millis(10);
 
 /// The state of one stand-in's recorder.
@@ -63,6 +67,9 @@ struct Recorder {
     reporter: Reporter,
     /// The guest's name without a number.
     base_name: String,
+    /// The test that has started the guest.
+    test: Option<TestName>,
+    chaos_seed: Option<u64>,
     /// The name that is unique within the run, once the guest needs one.
     name: OnceLock<String>,
     /// The signal that ends the guest, once one has arrived.
@@ -91,9 +98,12 @@ pub async fn run() -> Result<u8> {
     let script = Script::load(path.as_ref())?;
     let texts: Vec<String> = arguments.iter().map(|argument| argument.to_string_lossy().into()).collect();
     let base_name = naming::guest_name(&texts);
+    let test = TestName::current(&script.settings.outer_tests);
     let recorder = Arc::new(Recorder {
-        reporter: Reporter::new(script.run_dir.as_deref(), base_name.clone()),
+        reporter: Reporter::new(script.run_dir.as_deref(), base_name.clone(), test.clone()),
+        chaos_seed: chaos_seed(&script, test.as_ref().map_or(&base_name, |test| &test.name)),
         base_name,
+        test,
         name: OnceLock::new(),
         link,
         front,
@@ -147,7 +157,17 @@ impl Recorder {
                 record::PlanOptions { infers_roles: true, mode: PlanMode::StandIn, cpus, sleep },
             )
         };
-        let planned = tokio::task::spawn_blocking(planning).await??;
+        let mut planned = tokio::task::spawn_blocking(planning).await??;
+        if let Some(seed) = self.chaos_seed {
+            planned.plan.chaos_seed = Some(seed);
+            chaos::vary_qemu_speed(&mut planned.plan, seed, planned.build.is_tapped);
+            if !planned.build.is_tapped {
+                planned
+                    .plan
+                    .notes
+                    .push("chaos varies only the CPU's speed, because this QEMU lacks the tap".into());
+            }
+        }
         let plan = &planned.plan;
         ensure!(
             !plan.lifecycle.is_daemon || plan.stdin == StdinUse::Unused,
@@ -270,6 +290,13 @@ impl Recorder {
             report.guest.problems.clone_from(&plan.warnings);
         });
         let mut labels = self.script.settings.labels.clone();
+        if let Some(test) = &self.test {
+            labels.entry(TEST.into()).or_insert_with(|| test.label());
+        }
+        if self.chaos_seed.is_some() {
+            RunOptions { chaos_seed: self.chaos_seed, ..RunOptions::from_labels(&labels) }
+                .write_to(&mut labels);
+        }
         let notes = [&plan.notes[..], &plan.warnings].concat().join("; ");
         labels.extend((!notes.is_empty()).then(|| (NOTES_LABEL.into(), notes)));
         self.link.warn_at_start(record::format_warnings(plan));
@@ -383,7 +410,12 @@ impl Recorder {
             None if was_interrupted || recorded.exit_code == 0 || original_code.is_some() => None,
             None => Some(format!("the guest's exit code is {}", recorded.exit_code)),
         };
-        let options = RunOptions { original_code, was_interrupted, ..RunOptions::default() };
+        let options = RunOptions {
+            original_code,
+            was_interrupted,
+            chaos_seed: self.chaos_seed,
+            ..RunOptions::default()
+        };
         let mut labels =
             Vec::from_iter(run_ending::options_labels(&options).filter(|_| !recorded.is_truncated));
         // Only `heddle exec` learns whether a signal came from a harness that was satisfied, or from a timeout.
@@ -475,6 +507,13 @@ impl Recorder {
         report(if is_invalid { State::Invalid } else { State::Unrecorded });
         self.link.send(Message::RunPlain);
     }
+}
+
+/// Returns the chaos seed of a guest of `test`. Its first guest has the run's seed, whichever other tests the command runs.
+/// Each further guest has a seed that no nearby run uses.
+fn chaos_seed(script: &Script, test: &str) -> Option<u64> {
+    let seed = script.settings.chaos_seed?;
+    Some(seed.wrapping_add(naming::earlier_guests(script.run_dir.as_ref()?, test) * SEED_STRIDE))
 }
 
 /// Returns whether an error means that the host has run out of disk space, memory or file descriptors.

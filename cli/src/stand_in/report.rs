@@ -3,6 +3,7 @@
 //! Each recorder locks one file in the run's directory for as long as it lives, and appends a line of JSON whenever
 //! its guest's state changes.
 
+use super::test_name::TestName;
 use heddle_node::host::xdg::{BaseDir, heddle_dir};
 use heddle_proto::RecordingId;
 use parking_lot::Mutex;
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const EXTENSION: &str = "guest";
 /// The file that receives the warnings of recorders.
@@ -58,6 +59,13 @@ pub struct Guest {
     pub problems: Vec<String>,
 }
 
+impl Guest {
+    /// Returns whether the guest has ended and has a recording.
+    pub fn has_ended(&self) -> bool {
+        matches!(self.state, State::Recorded | State::Pending)
+    }
+}
+
 /// The end of a recorded guest, as far as it shows whether the guest passed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum End {
@@ -74,13 +82,29 @@ pub enum End {
 
 /// A line of a report.
 #[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Report {
     pub guest: Guest,
+    /// The guest's name without a number.
+    pub base_name: String,
+    /// The test that started the guest.
+    pub test: Option<TestName>,
+    /// The time since the Unix epoch at which the stand-in started.
+    pub started: Duration,
+    /// The time at which the guest ended or was told to.
+    pub ended: Option<Duration>,
     pub end: End,
     /// The token that authorizes deleting the recording.
     pub token: [u8; 16],
     /// Whether the guest, or the end of its run, is unrecorded although its command line can be recorded.
     pub is_lost: bool,
+}
+
+impl Report {
+    /// Returns the guest's test or, if that is unknown, its name.
+    pub fn subject(&self) -> String {
+        self.test.as_ref().map_or_else(|| self.base_name.clone(), TestName::label)
+    }
 }
 
 /// The file in the directory of a run that a stand-in deletes if it cannot write its report. Deleting needs no disk space.
@@ -94,17 +118,20 @@ pub struct Reporter {
 
 impl Reporter {
     /// Starts the report in the directory of a run. Without a run, problems go to the log instead.
-    pub fn new(run_dir: Option<&Path>, name: String) -> Reporter {
-        let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
+    pub fn new(run_dir: Option<&Path>, base_name: String, test: Option<TestName>) -> Reporter {
+        let started = now();
         let file = run_dir.and_then(|dir| {
-            let file =
-                File::create_new(dir.join(format!("{started:020}-{}.{EXTENSION}", std::process::id())))
-                    .ok()?;
+            let file = File::create_new(dir.join(format!(
+                "{:020}-{}.{EXTENSION}",
+                started.as_nanos(),
+                std::process::id()
+            )))
+            .ok()?;
             flock(&file, FlockOperation::LockExclusive).ok().map(|()| file)
         });
-        let reporter =
-            Reporter { run_dir: run_dir.map(Into::into), state: Mutex::new((file, Report::default())) };
-        reporter.update(|report| report.guest.recording = name);
+        let report = Report { base_name, test, started, ..Report::default() };
+        let reporter = Reporter { run_dir: run_dir.map(Into::into), state: Mutex::new((file, report)) };
+        reporter.update(|report| report.guest.recording.clone_from(&report.base_name));
         reporter
     }
 
@@ -113,6 +140,9 @@ impl Reporter {
         let (file, report) = &mut *self.state.lock();
         let known = report.guest.problems.len();
         change(report);
+        if report.guest.state != State::Running {
+            report.ended.get_or_insert_with(now);
+        }
         if let (Some(file), Ok(json)) = (file, serde_json::to_string(report))
             && file.write_all((json + "\n").as_bytes()).is_ok()
         {
@@ -125,6 +155,10 @@ impl Reporter {
             tracing::warn!("{}: {problem}", report.guest.recording);
         }
     }
+}
+
+fn now() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 /// Returns the paths of all reports of a run, in the order in which the guests started.

@@ -1,5 +1,6 @@
 //! Writes and reads stand-in scripts. The third line of a script is a comment that holds its settings as JSON.
 
+use super::test_name::TestName;
 use crate::args::StandInOptions;
 use crate::catalog::recordings::parse_labels;
 use crate::exit::{USAGE, coded};
@@ -45,6 +46,12 @@ pub struct Settings {
     pub keeps_cpus: bool,
     /// The treatment of idle time, or `None` to follow each guest's `-icount sleep=`.
     pub sleep: Option<Sleep>,
+    /// The chaos seed of the current run of the command.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub chaos_seed: Option<u64>,
+    /// The tests that `heddle exec` itself runs in.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub outer_tests: Vec<TestName>,
     /// The variables that the recorder needs, even if the harness changes or clears the environment.
     pub environment: BTreeMap<String, String>,
     /// The QEMU programs at whose paths the harness finds stand-ins.

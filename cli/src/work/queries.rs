@@ -4,7 +4,7 @@ use super::other_release::is_unsavable;
 use crate::args::{Format, PositionArg, Scheduling};
 use crate::catalog::recordings::Recording;
 use crate::cluster::{Cluster, user_work};
-use crate::exit::{ErrorKind, DIVERGED, INCOMPATIBLE, NOTHING, USAGE, coded, server_error};
+use crate::exit::{DIVERGED, ErrorKind, INCOMPATIBLE, NOTHING, USAGE, coded, server_error};
 use crate::output::progress::Progress;
 use crate::output::{self, grouped, plain};
 use crate::work::local_replay;

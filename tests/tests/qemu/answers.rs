@@ -13,6 +13,7 @@ mod languages;
 mod races;
 mod saved;
 mod seeks;
+mod suites;
 mod symbols;
 mod tasks;
 mod turns;

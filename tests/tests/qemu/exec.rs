@@ -192,6 +192,30 @@ fn recordings_of_a_passing_command_are_deleted_on_request() {
 }
 
 #[test]
+fn every_run_gets_the_input_and_the_first_failure_decides_the_exit_code() {
+    let suite = Suite::new();
+    let script =
+        "$QEMU -serial stdio -kernel key.elf; echo $? >> codes; n=$(wc -l < codes); exit $((n % 2 ? 0 : n))";
+    let output = run(&mut suite.harness("--repeat 5 --chaos=3", script), b"\x08").expect(2);
+    assert_eq!(suite.read("codes"), "17\n".repeat(5));
+    assert!(
+        output.err.contains("key failed in 2 of 5 runs (40.0 %)\n   run 2 (--chaos=4)"),
+        "{}",
+        output.err
+    );
+    assert_eq!(suite.recordings(), ["key sealed", "key-2 sealed", "key-3 sealed", "key-4 sealed"]);
+}
+
+#[test]
+fn signal_ends_a_series_and_keeps_the_interrupted_run() {
+    let suite = Suite::new();
+    let script = "$QEMU -kernel exits.elf; [ -e second ] || exec touch second; kill $PPID; exec sleep 600";
+    let mut exec = Child::spawn(suite.harness("--repeat 9 -o json", script).stdin(Stdio::null()));
+    assert_eq!(exec.wait().signal(), Some(15));
+    assert_eq!(suite.recordings(), ["exits sealed", "exits-2 sealed"]);
+}
+
+#[test]
 fn recording_is_sealed_however_the_harness_ends_the_guest() {
     let suite = Suite::new();
     let script = "mkfifo console; for signal in TERM HUP KILL; do

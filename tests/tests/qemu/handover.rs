@@ -166,6 +166,41 @@ fn relative_source_paths_travel_twice() {
 }
 
 #[test]
+fn inspecting_commands_import_a_file_and_name_the_kind_of_an_error() {
+    let Some(ci) = Machine::after_failure() else { return };
+    ci.sh("heddle export bad --with-emulator > bad.heddle").expect(0);
+    let mut laptop = Machine::laptop();
+    for (command, answer) in [
+        ("replay bad.heddle", "bad.heddle: match"),
+        ("state bad.heddle --at 100", "firmware.c"),
+        ("query bad.heddle traps --exceptions --first", "firmware.c"),
+    ] {
+        laptop = Machine::laptop();
+        ci.send("bad.heddle", &laptop);
+        let output = laptop.sh(&format!("heddle {command} --trust-emulator")).expect(0);
+        assert!(output.out.contains(answer), "{}", output.out);
+    }
+    for (command, code, kind) in [
+        ("query bad console never", 4, "no-hits"),
+        ("query bda console never", 4, "not-found"),
+        ("query -l exec=none console never", 4, "no-match"),
+        ("query bad traps --after text:never", 4, "no-position"),
+        ("state bad --at text:never", 4, "no-position"),
+        ("query bad calls no_such_function", 2, "usage"),
+        ("query bad traps --frist", 2, "usage"),
+    ] {
+        let output = laptop.sh(&format!("heddle {command} -o json")).expect(code);
+        let error =
+            &serde_json::from_str::<serde_json::Value>(output.err.lines().last().unwrap()).unwrap()["error"];
+        assert_eq!(
+            (&error["kind"], &error["exit_code"], &*output.out),
+            (&json!(kind), &json!(code), ""),
+            "{command}"
+        );
+    }
+}
+
+#[test]
 fn import_continues_after_a_bad_file() {
     let Some(ci) = Machine::after_failure() else { return };
     ci.sh("heddle export -l exec --to out; echo text > out/a.heddle; echo text > out/notes.txt; mkdir empty")

@@ -227,7 +227,8 @@ pub(super) const TABLE: &[Entry] = &[
     // Record
     Entry {
         commands: "exec",
-        effective: "--label --strict --smp --sleep --keep --verify --qemu",
+        effective: "--label --strict --smp --sleep --keep --verify --qemu --results --chaos --no-chaos --repeat \
+            --until-fail",
         rules: &[refuse("--output=wide", ALWAYS, "only `heddle get` has more columns")],
     },
     Entry {

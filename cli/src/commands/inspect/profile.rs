@@ -6,7 +6,7 @@ mod pprof;
 
 use crate::args::{self, Format};
 use crate::catalog::import::find_or_import;
-use crate::catalog::recordings::{Recording};
+use crate::catalog::recordings::Recording;
 use crate::catalog::symbols::store_symbol_files;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, USAGE, coded};

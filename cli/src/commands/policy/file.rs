@@ -1,7 +1,7 @@
 //! Reads the YAML or JSON file of `heddle policy apply`.
 
 use super::set::to_policy;
-use crate::args::{PolicySettings, nonzero_seconds, nonzero_size, unambiguous_seconds};
+use crate::args::{PolicySettings, decode_text, nonzero_seconds, nonzero_size, unambiguous_seconds};
 use crate::exit::{USAGE, coded};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use heddle_proto::policy::PolicySpec;
@@ -31,7 +31,7 @@ pub fn read(path: &Path) -> Result<Vec<PolicySpec>> {
 }
 
 fn parse(bytes: &[u8]) -> Result<Vec<PolicySpec>> {
-    let text = decode(bytes)?;
+    let text = decode_text(bytes).context("the file is not UTF-8 or UTF-16 text")?;
     parse_text(&text).map_err(|error| {
         let is_odd = |line: &str| {
             line.contains('\u{a0}')
@@ -67,20 +67,6 @@ fn parse_text(text: &str) -> Result<Vec<PolicySpec>> {
         policies.push(policy.with_context(|| format!("policy {name:?}"))?);
     }
     Ok(policies)
-}
-
-/// Decodes UTF-8, or UTF-16 as Windows PowerShell writes it, and removes a byte order mark.
-fn decode(bytes: &[u8]) -> Result<String> {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.as_chunks::<2>().0.iter().map(|pair| unit(*pair)).collect();
-        String::from_utf16(&units).ok()
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
-        _ => String::from_utf8(bytes.to_vec()).ok(),
-    };
-    Ok(text.context("the file is not UTF-8 or UTF-16 text")?.trim_start_matches('\u{feff}').into())
 }
 
 fn parse_settings(item: &Value) -> Result<PolicySettings> {

@@ -28,7 +28,7 @@ struct Row {
     text: String,
 }
 
-const TABLES: [Table; 16] = [
+const TABLES: [Table; 19] = [
     Table {
         title: "Recording",
         introduction: "`heddle get recordings` prints a list of these. `outcome` is `passed` or `failed`, if it is known. \
@@ -36,6 +36,24 @@ const TABLES: [Table; 16] = [
                        `grace_left_seconds`.",
         structs: &["proto/src/recording_view.rs RecordingView"],
         released: Some(("json.txt", "get-recordings[]")),
+    },
+    Table {
+        title: "Error",
+        introduction: "A command that fails prints these keys as `error`, in one line on standard error.",
+        structs: &["cli/src/output/error.rs ErrorView"],
+        released: None,
+    },
+    Table {
+        title: "Exec",
+        introduction: "`heddle exec` prints one object.",
+        structs: &["cli/src/commands/record/exec/summary.rs Summary"],
+        released: None,
+    },
+    Table {
+        title: "Test",
+        introduction: "Without `--results`, the guests of one name stand for a test, unless their harness names it.",
+        structs: &["cli/src/commands/record/exec/tally.rs TestView"],
+        released: None,
     },
     Table {
         title: "Rerun",

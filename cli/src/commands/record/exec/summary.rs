@@ -1,30 +1,51 @@
 //! The summary that `heddle exec` prints after its command has ended.
 
-use crate::args::Format;
+use super::tally::{GuestView, TestView};
+use crate::args::{Exec, Format};
 use crate::output::{self, counted, eprint_line, grouped, links, plain, table};
 use crate::stand_in::report::{Guest, State};
-use crate::work::series::RunVerification;
+use crate::work::series::{self, RunVerification};
 use anyhow::Result;
+use heddle_proto::run::RunOutcome;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
 /// The outcome of one `heddle exec`.
 #[derive(Serialize)]
-pub struct Summary {
+pub struct Summary<'a> {
     /// The selector of the run's recordings.
     pub selector: String,
-    /// The exit code of the command.
+    /// The exit code of the command. With `--repeat`, that of the first run in which it failed.
     pub exit_code: i32,
-    /// False if `--keep fail` deleted the recordings.
+    /// False if `--keep fail` deleted all recordings.
     pub kept: bool,
-    pub guests: Vec<Guest>,
+    /// The number of runs, without one that was interrupted.
+    pub runs: u32,
+    /// The number of those in which the command or a test failed.
+    pub failed: u32,
+    /// The chaos seed of the first run.
+    pub chaos_seed: Option<u64>,
+    /// The [tests](#test), those with the most failures first.
+    pub tests: Vec<TestView>,
+    /// The guests. Each has `recording`, `id`, `state`, `exit_code`, `instructions`, `notes`, `problems`, `test`, `outcome`,
+    /// `kept` and `run`.
+    pub guests: &'a [GuestView],
+    /// The problems with the file of `--results`.
+    pub warnings: &'a [String],
+    /// The verdicts of `--verify`.
     pub verifications: Vec<RunVerification>,
     /// How to upload the data that an outage has left on this machine.
     #[serde(skip)]
     pub upload_advice: Option<String>,
+    /// Whether the runs are known to have differed.
+    #[serde(skip)]
+    pub has_variety: bool,
+    /// The command line.
+    #[serde(skip)]
+    pub arguments: &'a Exec,
 }
 
-impl Summary {
+impl Summary<'_> {
     /// Prints the recordings and the notes to standard error. `log` holds the warnings of the recorders. If `format` is
     /// meant for programs, prints only the problems.
     pub fn print_text(&self, log: &str, format: Format) {
@@ -60,26 +81,26 @@ impl Summary {
         if let Some(advice) = &self.upload_advice {
             eprint_line(format_args!("heddle: {}", plain(advice)));
         }
+        if !output::is_machine_readable(format) {
+            self.rates().into_iter().for_each(eprint_line);
+        }
     }
 
     /// Prints the summary to standard output, if `format` is meant for programs.
     pub fn print_result(&self, format: Format) -> Result<()> {
         match format {
             Format::Json | Format::Yaml => output::value(format, self),
-            Format::Name => self
-                .recorded()
-                .filter(|_| self.kept)
-                .try_for_each(|guest| output::line(guest.recording.clone())),
+            Format::Name => self.kept().try_for_each(|view| output::line(view.guest.recording.clone())),
             Format::Table | Format::Wide => Ok(()),
         }
     }
 
-    fn recorded(&self) -> impl Iterator<Item = &Guest> {
-        self.guests.iter().filter(|guest| matches!(guest.state, State::Recorded | State::Pending))
+    fn kept(&self) -> impl Iterator<Item = &GuestView> {
+        self.guests.iter().filter(|view| view.guest.has_ended() && view.kept)
     }
 
     fn recordings(&self) -> String {
-        let count = self.recorded().count();
+        let count = self.guests.iter().filter(|view| view.guest.has_ended()).count();
         if self.guests.is_empty() {
             return "heddle: the command started no guest through a stand-in; either QEMU rejected its options, or \
                     the command starts QEMU by a path that you must name with --qemu"
@@ -96,27 +117,104 @@ impl Summary {
         if !self.kept {
             return headline + ", and deleted the recordings because the command passed (--keep fail)";
         }
-        let rows = self.recorded().map(|guest| {
+        let kept = self.kept().count();
+        let deleted = if kept < count { format!(", and kept {kept} (--keep fail)") } else { String::new() };
+        let headline = format!("{headline}{deleted}, with the label {}", plain(&self.selector));
+        if self.arguments.repeat.is_some() {
+            return headline;
+        }
+        let has_tests = self.arguments.results.is_some() || self.kept().any(|view| view.test.is_some());
+        let rows = self.kept().map(|GuestView { guest, test, outcome, .. }| {
             let id = guest.id.unwrap_or_default().short();
             let code = guest.exit_code.unwrap_or_default();
-            vec![
+            let mut row = vec![
                 plain(&guest.recording),
                 code.to_string(),
                 grouped(guest.instructions),
                 format!("heddle debug {id} --at end"),
-            ]
+            ];
+            if has_tests {
+                row.extend([outcome.unwrap_or("unknown").into(), plain(test.as_deref().unwrap_or_default())]);
+            }
+            row
         });
-        let table = table::render(["NAME", "EXIT CODE", "INSTRUCTIONS", "TO DEBUG"].into_iter(), rows);
-        let failed = self.recorded().filter(|guest| self.exit_code != 0 || guest.exit_code != Some(0));
-        let links = failed
-            .filter_map(|guest| Some(format!("\n{}: {}", plain(&guest.recording), links::end(guest.id?)?)));
-        format!("{headline}, with the label {}\n{table}{}", plain(&self.selector), String::from_iter(links))
+        let headers = ["NAME", "EXIT CODE", "INSTRUCTIONS", "TO DEBUG"].into_iter();
+        let table = table::render(headers.chain(["OUTCOME", "TEST"].into_iter().filter(|_| has_tests)), rows);
+        let failed = self.kept().filter(|view| match self.arguments.results {
+            Some(_) => view.outcome != Some(RunOutcome::Passed.as_str()),
+            None => self.exit_code != 0 || view.guest.exit_code != Some(0),
+        });
+        let links = failed.filter_map(|GuestView { guest, .. }| {
+            Some(format!(
+                "
+{}: {}",
+                plain(&guest.recording),
+                links::end(guest.id?)?
+            ))
+        });
+        format!(
+            "{headline}
+{table}{}",
+            String::from_iter(links)
+        )
+    }
+
+    /// Returns the lines about the runs and the tests that have failed.
+    fn rates(&self) -> Vec<String> {
+        let (failed, passed): (Vec<_>, Vec<_>) = self.tests.iter().partition(|test| test.failed > 0);
+        let has_results = self.arguments.results.is_some();
+        if self.arguments.repeat.is_none() {
+            let seed = self.chaos_seed.map(|seed| format!("heddle: the guests ran with --chaos={seed}"));
+            let describe = |test: &TestView| {
+                Some(format!("{} failed: {}", plain(test.test.as_ref()?), plain(test.message.as_ref()?)))
+            };
+            return seed
+                .into_iter()
+                .chain(failed.into_iter().filter(|_| has_results).filter_map(describe))
+                .collect();
+        }
+        let schedule = self.chaos_seed.map_or("no chaos scheduling".into(), |seed| format!("--chaos={seed}"));
+        let mut lines =
+            vec![format!("heddle: {} of {} failed ({schedule})", self.failed, counted(self.runs, "run"))];
+        if self.runs > 1 && self.failed == 0 && !self.has_variety {
+            lines.push(
+                "heddle: no guest is known to have varied, so the repeats may have tested nothing new".into(),
+            );
+        }
+        for test in &failed {
+            let name = test.test.as_deref().map_or("the command".into(), plain);
+            let percent = f64::from(test.failed) / f64::from(test.runs) * 100.0;
+            lines.push(format!(
+                "{name} failed in {} of {} ({percent:.1} %)",
+                test.failed,
+                counted(test.runs, "run")
+            ));
+            let message = match &test.test {
+                Some(_) => plain(test.message.as_deref().unwrap_or_default()),
+                None if has_results => "the file of --results names no failed test".into(),
+                None => "to learn which test failed, pass its JUnit file with --results".into(),
+            };
+            let run = test.run.unwrap_or_default();
+            lines.push(format!("   run {run}{}: {message}", series::seed_suffix(test.chaos_seed)));
+            let borrowed =
+                |owner| format!("   it started no guest, but may have used that of {}", plain(owner));
+            lines.extend(test.guest_of.as_deref().map(borrowed));
+            lines.extend(test.id.and_then(links::end).map(|url| format!("   {url}")));
+            lines.extend(test.next.as_deref().map(|next| format!("   {}", series::find_cause(next))));
+        }
+        if !passed.is_empty() {
+            let noun = if failed.is_empty() { "test" } else { "other test" };
+            let is_complete = passed.iter().all(|test| test.runs == self.runs);
+            let runs = if is_complete { "every run" } else { "every run for which their result is known" };
+            lines.push(format!("{} passed in {runs}", counted(passed.len(), noun)));
+        }
+        lines
     }
 
     /// Prints each distinct message once, with the guests to which it applies.
     fn print_grouped(&self, messages: impl Fn(&Guest) -> Vec<String>) {
         let mut guests_by_message: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-        for guest in &self.guests {
+        for GuestView { guest, .. } in self.guests {
             for message in messages(guest) {
                 guests_by_message.entry(message).or_default().push(&guest.recording);
             }

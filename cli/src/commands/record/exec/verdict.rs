@@ -8,6 +8,9 @@ use std::process::ExitStatus;
 /// The exit code of `timeout`.
 const TIMED_OUT: i32 = 124;
 
+/// The reason for the failure of a guest that has shown it itself.
+pub const GUEST_FAILED: &str = "the guest crashed, or its exit code was not 0";
+
 /// The end of the command.
 pub struct Verdict {
     pub status: ExitStatus,
@@ -31,20 +34,24 @@ impl Verdict {
         self.status.success() && self.signal.is_none()
     }
 
+    /// Describes the end of a command that has not passed, from a guest's point of view.
+    pub fn reason(&self) -> String {
+        match (self.signal, self.status.code()) {
+            (None, Some(code)) => format!("its harness exited with {code}"),
+            _ => "its harness was interrupted".into(),
+        }
+    }
+
     /// Returns for each guest why its run is not known to be good. A harness does not say which of its guests failed.
     pub fn failures(&self, reports: &[Report]) -> Vec<Option<RunFailure>> {
         // If the harness failed for no visible reason, a guest's exit code 0 may not mean success.
         let is_explained = self.signal.is_some()
             || self.status.code() == Some(TIMED_OUT)
             || reports.iter().any(|report| report.end == End::Failed);
-        let reason = match (self.signal, self.status.code()) {
-            (None, Some(code)) => format!("its harness exited with {code}"),
-            _ => "its harness was interrupted".to_string(),
-        };
         let failure = |report: &Report| {
             let has_unreliable_exit_code = match report.end {
                 End::Failed if self.has_passed() => {
-                    return Some(RunFailure::new("the guest crashed, or its exit code was not 0"));
+                    return Some(RunFailure::new(GUEST_FAILED));
                 }
                 _ if self.has_passed() => return None,
                 End::DebugExit if self.is_qemu => return None,
@@ -52,7 +59,7 @@ impl Verdict {
                 End::Exited => !is_explained,
                 End::WithoutCode | End::Failed => false,
             };
-            Some(RunFailure { has_unreliable_exit_code, ..RunFailure::new(&reason) })
+            Some(RunFailure { has_unreliable_exit_code, ..RunFailure::new(self.reason()) })
         };
         reports.iter().map(failure).collect()
     }

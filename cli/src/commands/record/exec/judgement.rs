@@ -1,0 +1,221 @@
+//! Judges the guests and the tests of one run, by the report of `--results` or else by the end of the command. This module
+//! does no I/O.
+
+use super::attribution::{Attribution, Served, is_in_period};
+use super::results::{Results, Status, TestResult};
+use super::runner::Run;
+use super::verdict;
+use crate::stand_in::report::{End, Report};
+use crate::stand_in::test_name::Harness;
+use heddle_proto::run::{RunFailure, RunOutcome};
+use std::collections::{BTreeMap, HashMap};
+
+/// The result of one run.
+#[derive(Default)]
+pub struct Judgement {
+    /// Whether the command or one of its tests has failed.
+    pub has_failed: bool,
+    /// One entry for each guest, in the same order.
+    pub guests: Vec<JudgedGuest>,
+    /// The tests that are known to have passed or failed.
+    pub tests: Vec<JudgedTest>,
+    /// The failure of the command, if no test is known to have caused it.
+    pub unexplained: Option<TestFailure>,
+    /// The problems of the report.
+    pub warnings: Vec<String>,
+}
+
+/// The result of one guest.
+pub struct JudgedGuest {
+    pub outcome: Option<RunOutcome>,
+    /// The reason why a rerun must not take the run for a good one.
+    pub failure: Option<RunFailure>,
+    /// Whether `--keep fail` keeps the recording.
+    pub is_needed: bool,
+}
+
+/// The result of one test. Without a report, the guests of one name stand for a test.
+pub struct JudgedTest {
+    /// The name that is the same in every run.
+    pub key: String,
+    /// The name for the user.
+    pub name: String,
+    pub failure: Option<TestFailure>,
+}
+
+/// The failure of one test.
+pub struct TestFailure {
+    pub message: String,
+    /// The guest that is the most likely to show the cause.
+    pub guest: Option<usize>,
+}
+
+impl Judgement {
+    /// Judges a run.
+    pub fn new(run: &Run) -> Judgement {
+        let reason = match &run.results {
+            None => return Judgement::by_command(run),
+            Some(Ok(results)) if is_stale(results, &run.reports) => {
+                "the file is stale, because its tests ran at another time than the guests".into()
+            }
+            Some(Ok(results)) => return Judgement::by_report(run, results),
+            Some(Err(error)) => format!("{error:#}"),
+        };
+        let mut judgement = Judgement::by_command(run);
+        judgement.guests.iter_mut().for_each(|guest| guest.is_needed = true);
+        judgement.warnings.push(format!("{reason}; the recordings are kept"));
+        judgement
+    }
+
+    fn by_command(Run { verdict, reports, .. }: &Run) -> Judgement {
+        let has_failed = !verdict.has_passed();
+        let judge = |(report, failure): (&Report, Option<RunFailure>)| JudgedGuest {
+            outcome: verdict.outcome(report, failure.as_ref()),
+            failure,
+            is_needed: has_failed,
+        };
+        let guests = Vec::from_iter(reports.iter().zip(verdict.failures(reports)).map(judge));
+        let mut by_name = BTreeMap::<String, Vec<usize>>::new();
+        for (at, report) in reports.iter().enumerate() {
+            by_name.entry(report.subject()).or_default().push(at);
+        }
+        let is_alone = by_name.len() == 1;
+        let mut judgement = Judgement { has_failed, ..Judgement::default() };
+        for (name, own) in by_name {
+            let guest = most_suspicious(reports, &own);
+            let report = &reports[guest.unwrap_or_default()];
+            // A suite may have other tests, which share the guest or need none.
+            let is_in_suite = report.test.as_ref().is_some_and(|test| test.harness != Harness::Other);
+            let message = match report.end {
+                _ if !has_failed => None,
+                End::Failed => Some(verdict::GUEST_FAILED.into()),
+                _ if is_alone && !is_in_suite => Some(verdict.reason()),
+                _ if own.iter().all(|at| guests[*at].outcome == Some(RunOutcome::Passed)) => None,
+                _ => continue,
+            };
+            let failure = message.map(|message| TestFailure { message, guest });
+            judgement.tests.push(JudgedTest { key: name.clone(), name, failure });
+        }
+        if has_failed && judgement.tests.iter().all(|test| test.failure.is_none()) {
+            let guest = is_alone.then(|| reports.len() - 1);
+            judgement.unexplained = Some(TestFailure { message: verdict.reason(), guest });
+        }
+        Judgement { guests, ..judgement }
+    }
+
+    fn by_report(Run { verdict, reports, .. }: &Run, results: &Results) -> Judgement {
+        let attribution = Attribution::new(results, reports);
+        let names = names(results, &attribution, reports);
+        // A flaky test does not fail its harness.
+        let is_explained = results.tests.iter().any(|test| matches!(test.status, Status::Failed { .. }));
+        let has_failure = results.tests.iter().any(|test| test.status.message().is_some());
+        let is_unfinished = verdict.signal.is_some() || !(verdict.has_passed() || is_explained);
+        let served = Vec::from_iter((0..reports.len()).map(|at| attribution.served(at, is_unfinished)));
+        let mut judgement =
+            Judgement { has_failed: !verdict.has_passed() || has_failure, ..Judgement::default() };
+        for (report, served) in reports.iter().zip(&served) {
+            let has_crashed = report.end == End::Failed;
+            let crash = has_crashed.then(|| verdict::GUEST_FAILED.to_string());
+            let (outcome, reason) = match *served {
+                Served::Passing => (Some(RunOutcome::Passed), crash),
+                Served::Skipped => (None, Some("its test was skipped, or failed as expected".into())),
+                Served::Failed(test) => {
+                    let message = results.tests[test].status.message().unwrap_or_default();
+                    (Some(RunOutcome::Failed), Some(format!("{} failed: {message}", names[test])))
+                }
+                Served::Unmatched if has_crashed => (Some(RunOutcome::Failed), crash),
+                // A harness may have been run again because this guest failed.
+                Served::Unmatched if !judgement.has_failed && is_in_period(results, report) => {
+                    (Some(RunOutcome::Passed), None)
+                }
+                Served::Unmatched => (None, Some("its test is unknown, and may have failed".into())),
+                Served::Doubtful(test) if !results.tests[test].name.is_empty() => {
+                    (None, Some(format!("it may have served a failed run of {}", names[test])))
+                }
+                Served::Doubtful(_) | Served::Unfinished => (None, Some(verdict.reason())),
+            };
+            let has_unreliable_exit_code = matches!(report.end, End::Exited | End::DebugExit);
+            judgement.guests.push(JudgedGuest {
+                outcome,
+                failure: reason
+                    .map(|reason| RunFailure { has_unreliable_exit_code, ..RunFailure::new(reason) }),
+                is_needed: match served {
+                    Served::Passing => false,
+                    Served::Skipped => judgement.has_failed,
+                    _ => true,
+                },
+            });
+        }
+        let unmatched = Vec::from_iter((0..reports.len()).filter(|at| served[*at] == Served::Unmatched));
+        judgement.warnings.extend(unmatched_warning(reports, &unmatched));
+        for (at, (test, name)) in results.tests.iter().zip(names).enumerate() {
+            if test.status == Status::Unclear && !test.name.is_empty() {
+                judgement.warnings.push(format!(
+                    "{name} is listed more than once, so a retry may hide its failure; its recordings are kept, but \
+                     turn retries off to count its failures"
+                ));
+            } else if !matches!(test.status, Status::Skipped | Status::Unclear) {
+                let failure = test.status.message().map(|message| {
+                    let mut guests = attribution.started_by(at).to_vec();
+                    guests.retain(|guest| served[*guest] != Served::Passing);
+                    if guests.is_empty() {
+                        guests = attribution.borrowed_by(at);
+                    }
+                    let guest = most_suspicious(reports, &guests).or(most_suspicious(reports, &unmatched));
+                    TestFailure { message: message.into(), guest }
+                });
+                judgement.tests.push(JudgedTest { key: qualified_name(test), name, failure });
+            }
+        }
+        if !verdict.has_passed() && !is_explained {
+            judgement.unexplained = Some(TestFailure { message: verdict.reason(), guest: None });
+        }
+        judgement
+    }
+}
+
+/// Returns whether a report is from another run of the harness that has started the guests.
+fn is_stale(results: &Results, reports: &[Report]) -> bool {
+    let mut named = reports.iter().filter(|report| report.test.is_some()).peekable();
+    named.peek().is_some() && !named.any(|report| is_in_period(results, report))
+}
+
+/// Returns the last of some guests that has crashed, or else the last one.
+fn most_suspicious(reports: &[Report], guests: &[usize]) -> Option<usize> {
+    guests.iter().copied().max_by_key(|at| reports[*at].end == End::Failed)
+}
+
+/// Returns the name of each test as its harness prints it. Only a guest knows that, but the other tests of a class are
+/// named in the same way.
+fn names(results: &Results, attribution: &Attribution, reports: &[Report]) -> Vec<String> {
+    let own_name = |test: usize| reports[*attribution.started_by(test).first()?].test.as_ref();
+    let mut prefixes = HashMap::new();
+    for (at, test) in results.tests.iter().enumerate() {
+        prefixes.extend(own_name(at).and_then(|own| Some((&test.class, own.name.strip_suffix(&test.name)?))));
+    }
+    let name = |(at, test): (usize, &TestResult)| match (own_name(at), prefixes.get(&test.class)) {
+        (Some(own), _) => own.label(),
+        (None, Some(prefix)) => format!("{prefix}{}", test.name),
+        (None, None) => qualified_name(test),
+    };
+    results.tests.iter().enumerate().map(name).collect()
+}
+
+fn qualified_name(TestResult { class, name, .. }: &TestResult) -> String {
+    if class.is_empty() { name.clone() } else { format!("{class}::{name}") }
+}
+
+fn unmatched_warning(reports: &[Report], unmatched: &[usize]) -> Option<String> {
+    let first = &reports[*unmatched.first()?];
+    let subject = match &first.test {
+        Some(test) => format!("no single test matches {}", test.label()),
+        None => format!("no test matches {}, because its harness has not set HEDDLE_TEST", first.base_name),
+    };
+    Some(match unmatched.len() {
+        1 => format!("{subject}; its recording is kept"),
+        count => format!("{subject}; the recordings of all {count} guests without a test are kept"),
+    })
+}
+
+#[cfg(test)]
+mod tests;

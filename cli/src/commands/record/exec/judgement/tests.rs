@@ -1,0 +1,164 @@
+//! Judges invented runs, and passes them to a tally.
+//!
+//! A guest is written `TEST:START-END`, in seconds, with `@WORKER` for xdist or `@ATTEMPT` for nextest. A test of the report
+//! is written `NAME:SECONDS`, with `!` if it failed, `~` if only its first attempt did, and `?` if it was skipped.
+
+use super::super::tally::{RunId, Tally};
+use super::super::verdict::Verdict;
+use super::*;
+use crate::args::KeepRecordings;
+use crate::stand_in::report::State;
+use crate::stand_in::test_name::TestName;
+use heddle_node::delivery::change::Action;
+use heddle_proto::RecordingId;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+fn pytest(name: &str, worker: &str) -> TestName {
+    TestName { name: format!("t.py::{name}"), harness: Harness::Pytest { worker: worker.into() } }
+}
+
+fn nextest(name: &str, attempt: &str) -> TestName {
+    TestName { name: format!("t {name}"), harness: Harness::Nextest { attempt: attempt.parse().ok() } }
+}
+
+fn other(name: &str, _: &str) -> TestName {
+    TestName { name: name.into(), harness: Harness::Other }
+}
+
+fn run(harness: fn(&str, &str) -> TestName, guests: &str, tests: &str, code: i32) -> Run {
+    let guest = |word: &str| {
+        let (word, extra) = word.split_once('@').unwrap_or((word, ""));
+        let (name, life) = word.split_once(':').unwrap();
+        let (start, end) = life.split_once('-').unwrap();
+        let mut report = Report {
+            base_name: "fw".into(),
+            test: (!name.is_empty()).then(|| harness(name, extra)),
+            started: Duration::from_secs(start.parse().unwrap()),
+            ended: Some(Duration::from_secs(end.parse().unwrap())),
+            ..Report::default()
+        };
+        report.guest.state = State::Recorded;
+        report.guest.id = Some(RecordingId(rand::random()));
+        report
+    };
+    let case = |word: &str| {
+        let (name, rest) = word.split_once(':').unwrap();
+        let (time, detail) = match rest.split_at(rest.find(['!', '~', '?']).unwrap_or(rest.len())) {
+            (time, "!") => (time, "<failure message='hangs'/>"),
+            (time, "~") => (time, "<flakyFailure message='hangs'/>"),
+            (time, "?") => (time, "<skipped/>"),
+            (time, _) => (time, ""),
+        };
+        format!("<testcase classname='t' name='{name}' time='{time}'>{detail}</testcase>")
+    };
+    let cases = String::from_iter(tests.split_whitespace().map(case));
+    Run {
+        verdict: Verdict { status: ExitStatus::from_raw(code << 8), signal: None, is_qemu: false },
+        reports: guests.split_whitespace().map(guest).collect(),
+        results: (!tests.is_empty()).then(|| Results::parse(&format!("<testsuite>{cases}</testsuite>"))),
+        lacks_report: false,
+    }
+}
+
+/// Returns a letter for each guest's outcome (passed, failed or unknown), in upper case if `--keep fail` keeps it.
+fn letters(run: &Run) -> String {
+    let letter = |guest: &JudgedGuest| {
+        let letter = guest.outcome.map_or('u', |outcome| outcome.as_str().chars().next().unwrap());
+        if guest.is_needed { letter.to_ascii_uppercase() } else { letter }
+    };
+    Judgement::new(run).guests.iter().map(letter).collect()
+}
+
+#[test]
+fn pytest_guest_is_deleted_only_if_it_served_passing_tests_alone() {
+    for (case, guests, tests, code, expected) in [
+        ("own guests", "a:0-2 b:3-5 c:6-8", "a:3 b:3! c:3", 1, "pFp"),
+        ("shared", "a:0-8", "a:3 b:3! c:3", 1, "F"),
+        ("shared, but started late in a long test", "a:7-9", "a:8 b:1!", 1, "U"),
+        ("shared by another module", "a:0-5 c:6-11", "a:3 b:3 c:3 d:3!", 1, "pF"),
+        ("shared after the failure", "b:3-8", "a:3! b:3 c:3", 1, "p"),
+        ("shared beside an own guest", "a:0-8 b:3-5", "a:3 b:3! c:3", 1, "UF"),
+        ("shared, late, beside an own guest", "a:7-10 b:8-9", "a:8 b:2!", 1, "UF"),
+        ("shared and restarted", "a:0-4 b:4-5", "a:3 b:3!", 1, "UF"),
+        ("workers", "a:0-2@0 b:1-3@1 c:3-5@0", "a:3 b:3! c:3", 1, "pFp"),
+        ("another worker's guest ends nothing", "a:7-9@0 c:9-10@1", "a:8 c:3 b:1!", 1, "UU"),
+        ("shared by the workers", "b:0-8@1", "a:3! b:3", 1, "F"),
+        ("the harness broke off", "a:0-2 b:3-8", "a:3 b:3", 2, "pU"),
+        ("the harness hides the failure", "a:0-2 b:3-5 :6-7", "a:3 b:3!", 0, "pFU"),
+        ("retried", "a:0-2 a:3-5 b:6-8", "a:3 a:3 b:3", 0, "UUp"),
+        ("not in the report", "a:0-2 b:3-5", "a:3", 0, "pP"),
+        ("skipped", "a:0-2 b:3-5", "a:3? b:3", 0, "up"),
+        ("skipped beside a failure", "a:0-2 b:3-5", "a:3? b:3!", 1, "UF"),
+        ("no report", "a:0-2 b:3-5", "", 1, "FF"),
+    ] {
+        assert_eq!(letters(&run(pytest, guests, tests, code)), expected, "{case}");
+    }
+}
+
+#[test]
+fn guests_of_other_harnesses_are_judged_by_their_attempts_and_lifetimes() {
+    assert_eq!(letters(&run(nextest, "a:0-2@1 b:0-2@1 b:3-5@2", "a:3 b:3~", 0)), "pFp");
+    assert_eq!(letters(&run(nextest, "b:0-2 b:3-5", "b:3~", 0)), "UU");
+    assert_eq!(letters(&run(nextest, "a:0-2@1 b:0-9@1", "a:3 b:3 c:3!", 100)), "pF");
+    assert_eq!(letters(&run(other, "a:0-2 b:3-5 c:6-8", "a: b:! c:", 1)), "pFp");
+    assert_eq!(letters(&run(other, "a:0-2 b:1-3", "a:3 b:3!", 1)), "pF");
+    assert_eq!(letters(&run(other, "a:0-8 b:3-5", "a: b:!", 1)), "UF");
+    assert_eq!(letters(&run(other, "a:0-2", "b:! a:", 1)), "U");
+}
+
+#[test]
+fn report_of_another_run_of_the_harness_judges_no_guest() {
+    let mut twice = run(pytest, "a:0-2 a:11-12", "a:3", 0);
+    let set_period = |run: &mut Run, start, end| {
+        let results = run.results.as_mut().unwrap().as_mut().unwrap();
+        results.period = Some(Duration::from_secs(start)..Duration::from_secs(end));
+    };
+    set_period(&mut twice, 10, 13);
+    assert_eq!(letters(&twice), "Up");
+    set_period(&mut twice, 20, 23);
+    assert_eq!(letters(&twice), "PP");
+    assert!(Judgement::new(&twice).warnings[0].contains("stale"));
+}
+
+#[test]
+fn without_a_report_a_test_is_blamed_only_on_evidence() {
+    let blamed = |run: &Run| {
+        let Judgement { tests, unexplained, .. } = Judgement::new(run);
+        let failed = tests.into_iter().filter(|test| test.failure.is_some()).map(|test| test.name);
+        Vec::from_iter(failed.chain(unexplained.map(|_| "the command".into())))
+    };
+    let mut suite = run(pytest, "a:0-2 b:3-5", "", 1);
+    assert_eq!(blamed(&suite), ["the command"]);
+    suite.reports[1].end = End::Failed;
+    assert_eq!(blamed(&suite), ["t.py::b"]);
+    assert_eq!(blamed(&run(pytest, "a:0-9", "", 1)), ["the command"]);
+    assert_eq!(blamed(&run(other, ":0-2", "", 1)), ["fw"]);
+}
+
+#[test]
+fn series_keeps_the_failures_and_two_passes_of_their_guest() {
+    let mut tally = Tally::new(KeepRecordings::Fail, true);
+    let mut ids = vec![];
+    let mut deleted = vec![];
+    for (number, mark) in (1..).zip(["", "!", "", "", "!"]) {
+        let run = run(pytest, "a:0-2 b:3-8", &format!("a:3 b:3 c:3{mark}"), mark.len() as i32);
+        ids.extend(run.reports.iter().map(|report| report.guest.id.unwrap()));
+        let judgement = Judgement::new(&run);
+        deleted.extend(tally.add(run.reports, judgement, Some(RunId { number, chaos_seed: None })));
+        assert_eq!(tally.missing_passes(), usize::from(number == 2));
+    }
+    deleted.extend(tally.release_spares());
+    deleted.retain(|change| matches!(change.action, Action::Delete));
+    let kept = Vec::from_iter((0..10).filter(|at| deleted.iter().all(|change| change.id != ids[*at])));
+    assert_eq!(kept, [1, 3, 5, 9]);
+    assert_eq!(kept, Vec::from_iter((0..10).filter(|at| tally.guests()[*at].kept)));
+    let tests = tally.tests();
+    let rates =
+        Vec::from_iter(tests.iter().map(|test| (test.test.as_deref().unwrap(), test.failed, test.runs)));
+    assert_eq!(rates, [("t.py::c", 2, 5), ("t.py::a", 0, 5), ("t.py::b", 0, 5)]);
+    let [a, b, bad] = [1, 5, 3].map(|at| ids[at].short());
+    assert_eq!(tests[0].next, Some(format!("heddle diff {a} {b} {bad}")));
+    assert_eq!(tests[0].guest_of.as_deref(), Some("t.py::b"));
+}
