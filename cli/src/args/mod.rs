@@ -42,10 +42,10 @@ pub use exec::{Exec, KeepRecordings, Shim, StandInOptions};
 pub use inspect::{Debug, Describe, Diff, Dump, Events, Get, Kind, Plot, State};
 pub use man::{ManPage, man_pages};
 pub use policy::{PolicyCommand, PolicySettings, RunPolicy};
-pub use query::{ExtraSymbols, Profile, Query, Symbols};
+pub use query::{EmulatorTrust, ExtraSymbols, Profile, Query, Symbols};
 pub use record::{Record, RecordBuiltin, RecordCommon, RecordQemu, Repeat};
 pub use recordings::{Delete, Export, Import, Label, Undelete};
-pub use replay::{EmulatorTrust, Hunt, Index, Replay};
+pub use replay::{Hunt, Index, Replay};
 pub use run::Run;
 pub use text_file::decode_text;
 pub use values::{

@@ -18,6 +18,14 @@ pub struct ExtraSymbols {
     pub files: Vec<String>,
 }
 
+/// The option of the commands that replay an exported file.
+#[derive(ClapArgs, Debug, Clone, Default)]
+pub struct EmulatorTrust {
+    /// Allow the QEMU that the file contains to run on this machine, in a sandbox. It is a program from the file's sender.
+    #[arg(long = "trust-emulator", id = "trust_emulator")]
+    pub is_trusted: bool,
+}
+
 /// The arguments of `heddle query`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Query {
@@ -92,7 +100,7 @@ pub struct Query {
     pub symbols: ExtraSymbols,
     /// The consent to run an exported file's emulator.
     #[command(flatten)]
-    pub emulator: super::EmulatorTrust,
+    pub emulator: EmulatorTrust,
 }
 
 /// The arguments of `heddle profile`.

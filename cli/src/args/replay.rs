@@ -9,14 +9,6 @@ use std::path::PathBuf;
 const BATCH: &str = "Batch options";
 const LOCAL: &str = "Options that replay in this process instead of on a node";
 
-/// The option of the commands that replay an exported file.
-#[derive(ClapArgs, Debug, Clone, Default)]
-pub struct EmulatorTrust {
-    /// Allow the QEMU that the file contains to run on this machine, in a sandbox. It is a program from the file's sender.
-    #[arg(long = "trust-emulator", id = "trust_emulator")]
-    pub is_trusted: bool,
-}
-
 /// The arguments of `heddle replay`.
 #[derive(ClapArgs, Debug, Clone)]
 #[command(group = clap::ArgGroup::new("upload").args(["against", "plugin"]))]
@@ -114,7 +106,7 @@ pub struct Replay {
     pub to: Option<PositionArg>,
     /// The consent to run an exported file's emulator.
     #[command(flatten)]
-    pub emulator: EmulatorTrust,
+    pub emulator: super::EmulatorTrust,
 }
 
 impl Replay {

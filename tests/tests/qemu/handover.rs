@@ -168,7 +168,6 @@ fn relative_source_paths_travel_twice() {
 #[test]
 fn inspecting_commands_import_a_file_and_name_the_kind_of_an_error() {
     let Some(ci) = Machine::after_failure() else { return };
-    ci.sh("heddle export bad --with-emulator > bad.heddle").expect(0);
     let mut laptop = Machine::laptop();
     for (command, answer) in [
         ("replay bad.heddle", "bad.heddle: match"),
@@ -176,6 +175,7 @@ fn inspecting_commands_import_a_file_and_name_the_kind_of_an_error() {
         ("query bad.heddle traps --exceptions --first", "firmware.c"),
     ] {
         laptop = Machine::laptop();
+        ci.sh("heddle export bad --with-emulator > bad.heddle").expect(0);
         ci.send("bad.heddle", &laptop);
         let output = laptop.sh(&format!("heddle {command} --trust-emulator")).expect(0);
         assert!(output.out.contains(answer), "{}", output.out);
