@@ -3,7 +3,7 @@
 //! Each recorder locks one file in the run's directory for as long as it lives, and appends a line of JSON whenever
 //! its guest's state changes.
 
-use super::test_name::TestName;
+use super::test_name::{Harness, TestName};
 use heddle_node::host::xdg::{BaseDir, heddle_dir};
 use heddle_proto::RecordingId;
 use parking_lot::Mutex;
@@ -101,6 +101,11 @@ pub struct Report {
 }
 
 impl Report {
+    /// Returns whether pytest or nextest has named the guest's test.
+    pub fn is_in_suite(&self) -> bool {
+        self.test.as_ref().is_some_and(|test| test.harness != Harness::Other)
+    }
+
     /// Returns the guest's test or, if that is unknown, its name.
     pub fn subject(&self) -> String {
         self.test.as_ref().map_or_else(|| self.base_name.clone(), TestName::label)

@@ -18,7 +18,8 @@ pub struct TestName {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Harness {
     /// Each worker of pytest runs its tests one after another. Without xdist, the only worker has an empty name.
-    Pytest { worker: String },
+    /// `is_fixture` says that the test is being set up, possibly by a fixture that later tests share.
+    Pytest { worker: String, is_fixture: bool },
     /// Nextest runs each attempt at a test in its own process, and counts the attempts from 1.
     Nextest { attempt: Option<usize> },
     /// A harness that sets `HEDDLE_TEST`.
@@ -52,7 +53,7 @@ impl TestName {
             let phases = [" (setup)", " (call)", " (teardown)"];
             let name = phases.iter().find_map(|phase| value.strip_suffix(phase)).unwrap_or(&value).into();
             let worker = variable("PYTEST_XDIST_WORKER").unwrap_or_default();
-            TestName { name, harness: Harness::Pytest { worker } }
+            TestName { name, harness: Harness::Pytest { worker, is_fixture: value.ends_with(phases[0]) } }
         });
         let nextest =
             variable("NEXTEST_BINARY_ID").zip(variable("NEXTEST_TEST_NAME")).map(|(binary, test)| {
@@ -79,7 +80,10 @@ mod tests {
             ("NEXTEST_ATTEMPT", "2"),
         ]);
         let expected = [
-            TestName { name: "t.py::p[1] (call)]".into(), harness: Harness::Pytest { worker: "gw1".into() } },
+            TestName {
+                name: "t.py::p[1] (call)]".into(),
+                harness: Harness::Pytest { worker: "gw1".into(), is_fixture: true },
+            },
             TestName { name: "fw::boot tests::flaky".into(), harness: Harness::Nextest { attempt: Some(2) } },
         ];
         assert_eq!(TestName::all_in(|key| environment.get(key).map(ToString::to_string)), expected);

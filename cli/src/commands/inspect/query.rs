@@ -16,8 +16,8 @@ use crate::work::locate::{self, Point};
 use crate::work::queries::{self, print_note};
 use anyhow::Result;
 use heddle_proto::RecordingId;
-use heddle_proto::query::{HitKind, MemoryBase, SymbolFile};
-use heddle_proto::question::{Answer, Match, Query, Question, Subject};
+use heddle_proto::query::{Coverage, HitKind, MemoryBase, SymbolFile};
+use heddle_proto::question::{Answer, Match, Query, Question, Subject, TaskFilter};
 use std::collections::HashMap;
 
 const MOVED: &str =
@@ -174,6 +174,12 @@ async fn ask(
             _ => {}
         }
     }
+    // A script that expects no hits must not pass because of a typo.
+    if let Some(process) =
+        command.process.as_ref().filter(|_| failures.count + count == 0 && format == Format::Json)
+    {
+        ensure_process(cluster, &recordings, process, &symbol_files, command.spans).await?;
+    }
     match (failures.count, count) {
         (0, 0) => Err(ErrorKind::NoHits.error(NOTHING, no_hits + hint)),
         (0, _) => Ok(OK),
@@ -182,4 +188,31 @@ async fn ask(
             Err(coded(failures.exit_code, text))
         }
     }
+}
+
+/// Fails unless a process or task runs in one of the recordings. This needs another replay.
+async fn ensure_process(
+    cluster: &Cluster,
+    recordings: &[Recording],
+    process: &str,
+    symbol_files: &[SymbolFile],
+    spans: Option<u32>,
+) -> Result<()> {
+    for recording in recordings {
+        let target = queries::target(cluster, recording, [&None, &None], symbol_files, spans).await?;
+        let tasks = Some(TaskFilter { process: Some(process.into()) });
+        let question = Question::Profile { coverage: Coverage::None, tasks };
+        let query = Query { question, symbol_files: symbol_files.to_vec() };
+        match queries::profile(cluster, recording, target, query, spans, Format::Json).await {
+            Ok(profile) if profile.instructions() > 0 => return Ok(()),
+            Ok(_) => {}
+            Err(error) => {
+                return Err(coded(
+                    NOTHING,
+                    format!("no hits, but cannot check that {process:?} ran: {error:#}"),
+                ));
+            }
+        }
+    }
+    Err(coded(NOTHING, format!("no process or task {process:?} ever runs; `heddle profile` lists them")))
 }

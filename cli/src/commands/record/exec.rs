@@ -27,7 +27,7 @@ use heddle_proto::run::EXEC;
 use judgement::Judgement;
 use runner::{Run, Runner};
 use rustix::process::Signal;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use summary::Summary;
@@ -48,6 +48,8 @@ struct Series<'a> {
     is_cut_off: bool,
     /// The warnings about `--results` that have been printed.
     warnings: Vec<String>,
+    /// The tests whose guest has failed in a run that passed.
+    tolerated: HashSet<String>,
 }
 
 /// Runs `heddle exec`, and exits as the command did.
@@ -104,6 +106,7 @@ pub async fn run(arguments: Exec, mut settings: Settings, format: Format) -> Res
         strict_code: None,
         is_cut_off: false,
         warnings: vec![],
+        tolerated: HashSet::new(),
     };
     let own_code = series.run_and_report().await;
     let Series { runner, status, .. } = series;
@@ -150,6 +153,15 @@ impl Series<'_> {
                 };
                 self.announce(&format!("run {number} of {count} {end}{}", series::seed_suffix(chaos_seed)));
             }
+            if number == 1 && repeat > Some(1) && self.tally.guests().is_empty() {
+                // The command line is probably wrong, so the other runs would fail too.
+                if self.tally.failed > 0 {
+                    break;
+                }
+                eprint_line(
+                    "heddle: warning: the first run started no guest through a stand-in, so chaos has no effect",
+                );
+            }
             if until_fail && self.tally.failed > 0 {
                 return if first_seed.is_some() { self.add_passing_runs().await } else { Ok(()) };
             }
@@ -161,8 +173,10 @@ impl Series<'_> {
     /// none. These runs are not counted, and the user gets the report of the failed run back.
     async fn add_passing_runs(&mut self) -> Result<()> {
         let mut missing = self.tally.missing_passes();
-        let path = self.runner.arguments.results.as_ref().filter(|path| missing > 0 && path.is_file());
-        let report = path.and_then(|path| Some((path, std::fs::read(path).ok()?)));
+        let path = self.runner.arguments.results.as_ref().filter(|_| missing > 0);
+        let is_absent = path.is_some_and(|path| path.symlink_metadata().is_err());
+        let report =
+            path.filter(|path| path.is_file()).and_then(|path| Some((path, std::fs::read(path).ok()?)));
         let mut ended = Ok(());
         while missing > 0 && ended.is_ok() && self.signal.is_none() {
             self.announce("running the command without chaos, because `heddle diff` needs two passing runs");
@@ -170,6 +184,10 @@ impl Series<'_> {
             if std::mem::replace(&mut missing, self.tally.missing_passes()) == missing {
                 break;
             }
+        }
+        if let Some(path) = path.filter(|path| is_absent && path.is_file()) {
+            std::fs::remove_file(path)
+                .with_context(|| format!("cannot remove {}, which is from a passing run", path.display()))?;
         }
         if let Some((path, bytes)) = report {
             user_settings::with_user_umask(|| std::fs::write(path, bytes))
@@ -187,7 +205,7 @@ impl Series<'_> {
             self.status = run.verdict.status;
         }
         self.strict_code = self.strict_code.or(strict_code);
-        let mut judgement = Judgement::new(&run);
+        let mut judgement = Judgement::new(&run, &mut self.tolerated);
         if strict_code.is_some() {
             judgement.guests.iter_mut().for_each(|guest| guest.is_needed = true);
         }
@@ -198,11 +216,6 @@ impl Series<'_> {
                 eprint_line(format_args!("heddle: warning: {}", plain(&warning)));
                 self.warnings.push(warning);
             }
-        }
-        if run.reports.is_empty() && arguments.repeat > Some(1) && id.is_some_and(|id| id.number == 1) {
-            eprint_line(
-                "heddle: warning: the first run started no guest through a stand-in, so chaos has no effect",
-            );
         }
         let has_recordings = run.reports.iter().any(|report| report.guest.id.is_some());
         // A signal after the end of the only run changes nothing.

@@ -121,15 +121,26 @@ fn first_failure_is_followed_by_two_passes_without_chaos() {
     assert_eq!(outcomes(&guest), ["mine failed", "mine passed", "mine passed"]);
     assert!(guest.read("r.xml").contains("<failure"));
     let ids = [1, 2, 0].map(|at| summary["guests"][at]["id"].as_str().unwrap());
+    let next = format!("heddle diff {}", ids.map(|id| &id[..8]).join(" "));
     let expected = json!({
-        "test": "boot", "runs": 1, "failed": 1, "message": "no", "run": 1, "chaos_seed": 7, "id": ids[2],
-        "guest_of": null, "next": format!("heddle diff {}", ids.map(|id| &id[..8]).join(" ")),
+        "test": "boot", "runs": 1, "failed": 1, "message": "no", "run": 1, "chaos_seed": 7, "next": next,
+        "recordings": [{"id": ids[2], "guest_of": null, "next": next}],
     });
     assert_eq!(summary["tests"], json!([expected]));
     let seed = |id| {
         guest.heddle(&format!("describe recording {id} -o json")).json()["run_options"]["chaos_seed"].clone()
     };
     assert_eq!(ids.map(seed), [Value::Null, Value::Null, 7.into()]);
+}
+
+#[test]
+fn added_passing_runs_leave_no_report_if_the_failed_run_wrote_none() {
+    let Some(guest) = firmware() else { return };
+    let script = r#"HEDDLE_TEST=boot $QEMU fixed.elf; [ -e failed ] || { touch failed; exit 9; }
+        echo "<testsuite><testcase name='boot'/></testsuite>" > r.xml"#;
+    exec(&guest, "--repeat 5 --until-fail --results r.xml", script).expect(9);
+    assert_eq!(outcomes(&guest), ["boot passed", "boot passed", "boot unknown"]);
+    assert!(!guest.dir.path().join("r.xml").exists());
 }
 
 #[test]

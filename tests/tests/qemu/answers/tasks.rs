@@ -38,6 +38,11 @@ fn check(board: Board, options: &str) {
     assert!(guest.index().len() > 5);
     assert_eq!(folded(&guest, "--spans 8"), whole);
     guest.heddle("profile guest --process blue").expect(4);
+    for (process, kind) in [("blue", "not-found"), ("workers[0]", "no-hits")] {
+        let output = guest
+            .heddle(&format!("query guest writes last_worker --value 77777 --process {process} -o json"));
+        assert!(output.expect(4).err.contains(&format!(r#""kind":"{kind}""#)), "{process}");
+    }
 }
 
 #[test]

@@ -7,6 +7,7 @@
 use super::results::{Results, Status};
 use crate::stand_in::report::Report;
 use crate::stand_in::test_name::Harness;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The results that a report has for the tests of one guest. Each number is a position in [`Results::tests`].
@@ -16,7 +17,7 @@ pub enum Served {
     Passing,
     /// Its own test was skipped, and it served none that failed.
     Skipped,
-    /// Its own test failed, or it was the shared guest of this test, which failed without a guest of its own.
+    /// Its own test failed, or it was the only shared guest of this test, which failed without a guest of its own.
     Failed(usize),
     /// It may have served this test, which is not known to have passed.
     Doubtful(usize),
@@ -26,48 +27,67 @@ pub enum Served {
     Unmatched,
 }
 
+/// How much of the harness's run its report is known to cover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Coverage {
+    /// The command passed.
+    Whole,
+    /// A failed test explains why the command failed. The harness may still have broken off in a later test.
+    Likely,
+    /// The command was interrupted, or failed although no test did.
+    Partial,
+}
+
 /// The link between the guests of one run and its report.
 pub struct Attribution<'a> {
     results: &'a Results,
-    /// The guests in the order in which they started.
+    /// The guests in the order in which they started, with `None` for those whose test is not in the report.
     guests: Vec<Option<Guest<'a>>>,
     /// The guests that each test started, as positions in `guests`.
     started_by: Vec<Vec<usize>>,
-    /// The tests that may have failed.
-    suspects: Vec<usize>,
+    /// The tests that may have failed, each with the number of known shared guests that may have served it.
+    suspects: BTreeMap<usize, usize>,
 }
 
-/// A guest whose test is in the report.
+/// A guest whose test is in the report, and the evidence about how long it was in use.
 #[derive(Clone, Copy)]
 struct Guest<'a> {
     test: usize,
     harness: &'a Harness,
     start: Duration,
     end: Duration,
+    /// Whether the guest is known to have outlived its test.
+    is_shared: bool,
+    /// Whether the guest is known to have lived no longer than its test took. It may still have outlived a test that
+    /// started it late.
+    fits: bool,
+    /// The first other test that started a guest after this one had ended.
+    successor: Option<usize>,
 }
 
 /// Returns false if a guest's harness ran at another time than the report's. A command may run its harness twice, and
 /// the second run then overwrites the first one's report. Other harnesses' timestamps have no known meaning.
 pub fn is_in_period(results: &Results, report: &Report) -> bool {
-    let has_period = report.test.as_ref().is_some_and(|test| test.harness != Harness::Other);
-    !has_period || results.period.as_ref().is_none_or(|period| period.contains(&report.started))
+    !report.is_in_suite() || results.period.as_ref().is_none_or(|period| period.contains(&report.started))
 }
 
 impl<'a> Attribution<'a> {
     /// Finds the test of each guest. `reports` must be in the order in which the guests started.
     pub fn new(results: &'a Results, reports: &'a [Report]) -> Attribution<'a> {
-        let guest = |report: &'a Report| {
-            let test = report.test.as_ref().filter(|_| is_in_period(results, report))?;
-            let end = report.ended.unwrap_or(Duration::MAX);
-            Some(Guest { test: results.find(test)?, harness: &test.harness, start: report.started, end })
-        };
-        let guests = Vec::from_iter(reports.iter().map(guest));
+        let mut guests = Vec::from_iter(reports.iter().map(|report| Guest::new(results, report)));
         let mut started_by = vec![vec![]; results.tests.len()];
-        for (at, guest) in guests.iter().enumerate() {
-            guest.iter().for_each(|guest| started_by[guest.test].push(at));
+        for at in 0..guests.len() {
+            if let [Some(guest), later @ ..] = &mut guests[at..] {
+                guest.learn_from(later);
+                started_by[guest.test].push(at);
+            }
         }
+        let mut attribution = Attribution { results, guests, started_by, suspects: BTreeMap::new() };
+        let shared = Vec::from_iter(attribution.guests.iter().flatten().filter(|guest| guest.is_shared));
+        let count = |test| shared.iter().filter(|guest| attribution.was_available(guest, test)).count();
         let suspects = (0..results.tests.len()).filter(|at| results.tests[*at].status >= Status::Unclear);
-        Attribution { results, guests, started_by, suspects: suspects.collect() }
+        attribution.suspects = suspects.map(|test| (test, count(test))).collect();
+        attribution
     }
 
     /// Returns the guests that a test started.
@@ -75,9 +95,14 @@ impl<'a> Attribution<'a> {
         &self.started_by[test]
     }
 
-    /// Judges a guest. `is_unfinished` says that the harness may have run another test after those in the report.
-    pub fn served(&self, at: usize, is_unfinished: bool) -> Served {
-        let Some(guest) = self.guests[at] else { return Served::Unmatched };
+    /// Returns whether any test may have failed.
+    pub fn has_suspects(&self) -> bool {
+        !self.suspects.is_empty()
+    }
+
+    /// Judges a guest.
+    pub fn served(&self, at: usize, coverage: Coverage) -> Served {
+        let Some(guest) = &self.guests[at] else { return Served::Unmatched };
         let status = &self.results.tests[guest.test].status;
         match (status, guest.harness) {
             (Status::Failed { .. }, _) => return Served::Failed(guest.test),
@@ -89,102 +114,113 @@ impl<'a> Attribution<'a> {
             (Status::Flaky { .. } | Status::Unclear, _) => return Served::Doubtful(guest.test),
             (Status::Passed | Status::Skipped, _) => {}
         }
-        let life = self.life(at, guest);
-        let served = self.suspects.iter().copied().filter(|test| self.may_have_served(&life, *test));
-        let judge = |test: usize| {
-            let has_failed = self.results.tests[test].status.message().is_some();
-            match has_failed && life.is_shared && self.started_by[test].is_empty() {
-                true => Served::Failed(test),
-                false => Served::Doubtful(test),
+        let judge = |(&test, &shared): (&usize, &usize)| {
+            let has_own = !self.started_by[test].is_empty();
+            if !self.was_available(guest, test) {
+                // A fixture may have run its guest to the end, and passed on only the result.
+                let is_fixture = matches!(guest.harness, Harness::Pytest { is_fixture: true, .. });
+                return (is_fixture && test > guest.test && !has_own && shared == 0)
+                    .then_some(Served::Doubtful(test));
             }
+            let has_failed = self.results.tests[test].status.message().is_some();
+            let is_only = guest.is_shared && shared == 1 && !has_own;
+            Some(if has_failed && is_only { Served::Failed(test) } else { Served::Doubtful(test) })
         };
-        match served.map(judge).min_by_key(|served| !matches!(served, Served::Failed(_))) {
+        let is_in_doubt = coverage == Coverage::Partial || (coverage == Coverage::Likely && guest.is_shared);
+        match self.suspects.iter().filter_map(judge).min_by_key(|served| !matches!(served, Served::Failed(_)))
+        {
             Some(served) => served,
-            None if is_unfinished && life.reaches(self.results.tests.len()) => Served::Unfinished,
+            None if is_in_doubt && guest.reaches(self.results.tests.len()) => Served::Unfinished,
             None if *status == Status::Skipped => Served::Skipped,
             None => Served::Passing,
         }
     }
 
-    /// Returns the guests of other tests that may have served a test. Those that are known to be shared come last.
+    /// Returns the guests of other tests that were available to a test, the latest first. If the test has a guest of its own
+    /// or a shared one, omits those that are not known to be shared.
     pub fn borrowed_by(&self, test: usize) -> Vec<usize> {
-        let lives =
-            self.guests.iter().enumerate().filter_map(|(at, guest)| Some((at, self.life(at, (*guest)?))));
-        let mut lives = Vec::from_iter(lives.filter(|(_, life)| self.may_have_served(life, test)));
-        lives.sort_by_key(|(_, life)| life.is_shared);
-        lives.into_iter().map(|(at, _)| at).collect()
+        let has_guest = !self.started_by[test].is_empty() || self.suspects.get(&test) > Some(&0);
+        let is_borrowed = |guest: Guest| (guest.is_shared || !has_guest) && self.was_available(&guest, test);
+        (0..self.guests.len()).rev().filter(|at| self.guests[*at].is_some_and(is_borrowed)).collect()
     }
 
-    fn life(&self, at: usize, guest: Guest<'a>) -> Life<'a> {
-        let duration = self.results.tests[guest.test].duration;
-        let fits = duration.map(|duration| guest.end.saturating_sub(guest.start) <= duration);
-        let later = self.guests[at + 1..].iter().flatten();
-        let mut later = later.filter(|other| other.test != guest.test && !guest.is_apart_from(other));
-        let is_overlapped =
-            guest.is_sequential() && later.clone().next().is_some_and(|next| next.start < guest.end);
-        Life {
-            guest,
-            is_shared: fits == Some(false) || is_overlapped,
+    /// Returns whether a guest may have been running during a test that did not start it.
+    fn was_available(&self, guest: &Guest, test: usize) -> bool {
+        let own = &self.started_by[test];
+        if test == guest.test || own.is_empty() {
+            return test != guest.test && guest.reaches(test);
+        }
+        own.iter().filter_map(|at| self.guests[*at]).filter(|other| !guest.is_apart_from(other)).any(
+            |other| {
+                let overlaps = other.start < guest.end && guest.start < other.end;
+                // The test may have used a shared guest, and then restarted it.
+                let is_replaced = guest.successor == Some(test);
+                match (guest.harness, other.harness) {
+                    (
+                        Harness::Pytest { is_fixture, .. },
+                        Harness::Pytest { is_fixture: is_new_fixture, .. },
+                    ) => {
+                        let may_be_shared = guest.is_shared || (*is_fixture && !is_new_fixture);
+                        (overlaps && guest.start < other.start) || (is_replaced && may_be_shared)
+                    }
+                    (Harness::Nextest { .. }, _) if guest.fits => false,
+                    _ => overlaps || (is_replaced && guest.is_shared),
+                }
+            },
+        )
+    }
+}
+
+impl<'a> Guest<'a> {
+    fn new(results: &Results, report: &'a Report) -> Option<Guest<'a>> {
+        let name = report.test.as_ref().filter(|_| is_in_period(results, report))?;
+        let test = results.find(name)?;
+        let end = report.ended.unwrap_or(Duration::MAX);
+        let fits =
+            results.tests[test].duration.map(|duration| end.saturating_sub(report.started) <= duration);
+        Some(Guest {
+            test,
+            harness: &name.harness,
+            start: report.started,
+            end,
+            is_shared: fits == Some(false),
             fits: fits == Some(true),
-            successor: later.find(|other| other.start >= guest.end).map(|other| other.test),
-        }
+            successor: None,
+        })
     }
 
-    fn may_have_served(&self, life: &Life, test: usize) -> bool {
-        let guest = life.guest;
-        let mut own = self.started_by[test].iter().filter_map(|at| self.guests[*at]);
-        match self.started_by[test][..] {
-            _ if test == guest.test => false,
-            [] => life.reaches(test),
-            _ => own.any(|other| {
-                let overlaps = match guest.is_sequential() {
-                    true => (guest.start..guest.end).contains(&other.start),
-                    false => !life.fits && other.start < guest.end && guest.start < other.end,
-                };
-                // A test may have restarted a shared guest.
-                !guest.is_apart_from(&other) && (overlaps || life.is_shared && life.successor == Some(test))
-            }),
-        }
+    /// Adds what the guests that started after this one show about it.
+    fn learn_from(&mut self, later: &[Option<Guest>]) {
+        let own = *self;
+        let mut later =
+            later.iter().flatten().filter(|other| other.test != own.test && !own.is_apart_from(other));
+        // A worker of pytest runs one test at a time.
+        self.is_shared |=
+            own.worker().is_some() && later.clone().next().is_some_and(|next| next.start < own.end);
+        self.successor = later.find(|other| other.start >= own.end).map(|other| other.test);
     }
-}
 
-/// The evidence about how long a guest was in use.
-struct Life<'a> {
-    guest: Guest<'a>,
-    /// Whether the guest is known to have outlived its test.
-    is_shared: bool,
-    /// Whether the guest is known to have lived no longer than its test took. It may still have outlived a test that
-    /// started it late.
-    fits: bool,
-    /// The first other test that started a guest after this one had ended.
-    successor: Option<usize>,
-}
-
-impl Life<'_> {
-    /// Returns whether the guest may have served a test that has no guest of its own.
+    /// Returns whether the guest may have been running during a test that has no guest of its own.
     fn reaches(&self, test: usize) -> bool {
-        match self.guest.harness {
+        match self.harness {
             // The workers of xdist can share a guest, and their tests are in no common order.
-            Harness::Pytest { worker }
+            Harness::Pytest { worker, .. }
                 if !worker.is_empty() && self.is_shared && self.successor.is_none() =>
             {
                 true
             }
-            Harness::Pytest { .. } => test > self.guest.test && self.successor.is_none_or(|next| test < next),
+            Harness::Pytest { .. } => test > self.test && self.successor.is_none_or(|next| test < next),
             Harness::Nextest { .. } => !self.fits,
             Harness::Other => true,
         }
     }
-}
 
-impl Guest<'_> {
-    /// Returns whether the guest's harness runs one test at a time, in the order of its report.
-    fn is_sequential(&self) -> bool {
-        matches!(self.harness, Harness::Pytest { .. })
+    fn worker(&self) -> Option<&str> {
+        if let Harness::Pytest { worker, .. } = self.harness { Some(worker) } else { None }
     }
 
     /// Returns whether different workers of pytest have started the two guests.
     fn is_apart_from(&self, other: &Guest) -> bool {
-        self.is_sequential() && self.harness != other.harness
+        self.worker().zip(other.worker()).is_some_and(|(own, other)| own != other)
     }
 }

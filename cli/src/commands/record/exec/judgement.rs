@@ -1,14 +1,13 @@
 //! Judges the guests and the tests of one run, by the report of `--results` or else by the end of the command. This module
 //! does no I/O.
 
-use super::attribution::{Attribution, Served, is_in_period};
+use super::attribution::{Attribution, Coverage, Served, is_in_period};
 use super::results::{Results, Status, TestResult};
 use super::runner::Run;
 use super::verdict;
 use crate::stand_in::report::{End, Report};
-use crate::stand_in::test_name::Harness;
 use heddle_proto::run::{RunFailure, RunOutcome};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// The result of one run.
 #[derive(Default)]
@@ -46,28 +45,32 @@ pub struct JudgedTest {
 /// The failure of one test.
 pub struct TestFailure {
     pub message: String,
-    /// The guest that is the most likely to show the cause.
-    pub guest: Option<usize>,
+    /// The guests that may show the cause, the most likely one first.
+    pub guests: Vec<usize>,
 }
 
 impl Judgement {
-    /// Judges a run.
-    pub fn new(run: &Run) -> Judgement {
+    /// Judges a run. `tolerated` collects the tests whose guest has failed in a run that passed.
+    pub fn new(run: &Run, tolerated: &mut HashSet<String>) -> Judgement {
         let reason = match &run.results {
-            None => return Judgement::by_command(run),
+            None => return Judgement::by_command(run, tolerated),
             Some(Ok(results)) if is_stale(results, &run.reports) => {
                 "the file is stale, because its tests ran at another time than the guests".into()
             }
             Some(Ok(results)) => return Judgement::by_report(run, results),
             Some(Err(error)) => format!("{error:#}"),
         };
-        let mut judgement = Judgement::by_command(run);
-        judgement.guests.iter_mut().for_each(|guest| guest.is_needed = true);
+        let mut judgement = Judgement::by_command(run, tolerated);
+        for (guest, report) in judgement.guests.iter_mut().zip(&run.reports) {
+            guest.is_needed = true;
+            // An outcome would be taken for that of the guest's test.
+            guest.outcome = guest.outcome.filter(|_| !judgement.has_failed || report.end == End::Failed);
+        }
         judgement.warnings.push(format!("{reason}; the recordings are kept"));
         judgement
     }
 
-    fn by_command(Run { verdict, reports, .. }: &Run) -> Judgement {
+    fn by_command(Run { verdict, reports, .. }: &Run, tolerated: &mut HashSet<String>) -> Judgement {
         let has_failed = !verdict.has_passed();
         let judge = |(report, failure): (&Report, Option<RunFailure>)| JudgedGuest {
             outcome: verdict.outcome(report, failure.as_ref()),
@@ -79,26 +82,28 @@ impl Judgement {
         for (at, report) in reports.iter().enumerate() {
             by_name.entry(report.subject()).or_default().push(at);
         }
+        let crashed = (0..reports.len()).filter(|at| reports[*at].end == End::Failed);
+        tolerated.extend(crashed.clone().filter(|_| !has_failed).map(|at| reports[at].subject()));
+        let crashed = Vec::from_iter(crashed.filter(|at| !tolerated.contains(&reports[*at].subject())));
         let is_alone = by_name.len() == 1;
+        // A suite may have other tests, which share a guest or need none, and a test may expect a crash.
+        let is_explained = (is_alone || !crashed.is_empty()) && !reports.iter().any(Report::is_in_suite);
         let mut judgement = Judgement { has_failed, ..Judgement::default() };
-        for (name, own) in by_name {
-            let guest = most_suspicious(reports, &own);
-            let report = &reports[guest.unwrap_or_default()];
-            // A suite may have other tests, which share the guest or need none.
-            let is_in_suite = report.test.as_ref().is_some_and(|test| test.harness != Harness::Other);
-            let message = match report.end {
-                _ if !has_failed => None,
-                End::Failed => Some(verdict::GUEST_FAILED.into()),
-                _ if is_alone && !is_in_suite => Some(verdict.reason()),
-                _ if own.iter().all(|at| guests[*at].outcome == Some(RunOutcome::Passed)) => None,
-                _ => continue,
-            };
-            let failure = message.map(|message| TestFailure { message, guest });
-            judgement.tests.push(JudgedTest { key: name.clone(), name, failure });
+        if has_failed && !is_explained {
+            let suspects = if is_alone { Vec::from_iter(0..reports.len()) } else { crashed };
+            let failure = TestFailure { message: verdict.reason(), guests: by_suspicion(reports, suspects) };
+            return Judgement { guests, unexplained: Some(failure), ..judgement };
         }
-        if has_failed && judgement.tests.iter().all(|test| test.failure.is_none()) {
-            let guest = is_alone.then(|| reports.len() - 1);
-            judgement.unexplained = Some(TestFailure { message: verdict.reason(), guest });
+        for (name, own) in by_name {
+            let has_crashed = own.iter().any(|at| crashed.binary_search(at).is_ok());
+            let message = match has_failed {
+                true if has_crashed => Some(verdict::GUEST_FAILED.into()),
+                true if is_alone => Some(verdict.reason()),
+                true if own.iter().any(|at| guests[*at].outcome != Some(RunOutcome::Passed)) => continue,
+                _ => None,
+            };
+            let failure = message.map(|message| TestFailure { message, guests: by_suspicion(reports, own) });
+            judgement.tests.push(JudgedTest { key: name.clone(), name, failure });
         }
         Judgement { guests, ..judgement }
     }
@@ -109,8 +114,12 @@ impl Judgement {
         // A flaky test does not fail its harness.
         let is_explained = results.tests.iter().any(|test| matches!(test.status, Status::Failed { .. }));
         let has_failure = results.tests.iter().any(|test| test.status.message().is_some());
-        let is_unfinished = verdict.signal.is_some() || !(verdict.has_passed() || is_explained);
-        let served = Vec::from_iter((0..reports.len()).map(|at| attribution.served(at, is_unfinished)));
+        let coverage = match verdict.has_passed() {
+            true => Coverage::Whole,
+            false if is_explained && verdict.signal.is_none() => Coverage::Likely,
+            false => Coverage::Partial,
+        };
+        let served = Vec::from_iter((0..reports.len()).map(|at| attribution.served(at, coverage)));
         let mut judgement =
             Judgement { has_failed: !verdict.has_passed() || has_failure, ..Judgement::default() };
         for (report, served) in reports.iter().zip(&served) {
@@ -125,7 +134,11 @@ impl Judgement {
                 }
                 Served::Unmatched if has_crashed => (Some(RunOutcome::Failed), crash),
                 // A harness may have been run again because this guest failed.
-                Served::Unmatched if !judgement.has_failed && is_in_period(results, report) => {
+                Served::Unmatched
+                    if verdict.has_passed()
+                        && !attribution.has_suspects()
+                        && is_in_period(results, report) =>
+                {
                     (Some(RunOutcome::Passed), None)
                 }
                 Served::Unmatched => (None, Some("its test is unknown, and may have failed".into())),
@@ -158,17 +171,18 @@ impl Judgement {
                 let failure = test.status.message().map(|message| {
                     let mut guests = attribution.started_by(at).to_vec();
                     guests.retain(|guest| served[*guest] != Served::Passing);
+                    let mut guests = by_suspicion(reports, guests);
+                    guests.extend(attribution.borrowed_by(at));
                     if guests.is_empty() {
-                        guests = attribution.borrowed_by(at);
+                        guests = by_suspicion(reports, unmatched.clone());
                     }
-                    let guest = most_suspicious(reports, &guests).or(most_suspicious(reports, &unmatched));
-                    TestFailure { message: message.into(), guest }
+                    TestFailure { message: message.into(), guests }
                 });
                 judgement.tests.push(JudgedTest { key: qualified_name(test), name, failure });
             }
         }
         if !verdict.has_passed() && !is_explained {
-            judgement.unexplained = Some(TestFailure { message: verdict.reason(), guest: None });
+            judgement.unexplained = Some(TestFailure { message: verdict.reason(), guests: vec![] });
         }
         judgement
     }
@@ -180,9 +194,10 @@ fn is_stale(results: &Results, reports: &[Report]) -> bool {
     named.peek().is_some() && !named.any(|report| is_in_period(results, report))
 }
 
-/// Returns the last of some guests that has crashed, or else the last one.
-fn most_suspicious(reports: &[Report], guests: &[usize]) -> Option<usize> {
-    guests.iter().copied().max_by_key(|at| reports[*at].end == End::Failed)
+/// Orders guests so that those that have crashed come first, and otherwise the latest.
+fn by_suspicion(reports: &[Report], mut guests: Vec<usize>) -> Vec<usize> {
+    guests.sort_by_key(|at| std::cmp::Reverse((reports[*at].end == End::Failed, *at)));
+    guests
 }
 
 /// Returns the name of each test as its harness prints it. Only a guest knows that, but the other tests of a class are

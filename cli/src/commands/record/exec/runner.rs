@@ -6,7 +6,7 @@ use super::verdict::Verdict;
 use crate::args::Exec;
 use crate::catalog::run_ending::Changes;
 use crate::cluster::{Cluster, is_outage, outbox_dir_for};
-use crate::process::signals::shutdown_signal;
+use crate::process::signals::unless_ignored;
 use crate::stand_in::report::{self, Report, State};
 use crate::stand_in::script::Settings;
 use crate::stand_in::{naming, outage};
@@ -16,6 +16,7 @@ use heddle_node::delivery::change::Change;
 use heddle_node::delivery::{is_reachable, leftover};
 use heddle_node::transfer::recovery;
 use heddle_proto::wire::RecordingState;
+use rustix::process::Signal;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -151,7 +152,8 @@ async fn collect_reports(run_dir: &Path) -> Vec<Report> {
     };
     tokio::select! {
         () = sealing => {}
-        () = shutdown_signal() => {}
+        () = unless_ignored(Signal::TERM) => {}
+        () = unless_ignored(Signal::INT) => {}
     }
     let reports = report::list(run_dir).into_iter().map(|path| {
         let (mut report, is_alive) = report::read(&path);

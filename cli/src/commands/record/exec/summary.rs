@@ -1,6 +1,6 @@
 //! The summary that `heddle exec` prints after its command has ended.
 
-use super::tally::{GuestView, TestView};
+use super::tally::{Candidate, GuestView, TestView};
 use crate::args::{Exec, Format};
 use crate::output::{self, counted, eprint_line, grouped, links, plain, table};
 use crate::stand_in::report::{Guest, State};
@@ -9,6 +9,9 @@ use anyhow::Result;
 use heddle_proto::run::RunOutcome;
 use serde::Serialize;
 use std::collections::BTreeMap;
+
+/// The number of warnings about `--results` that the end of a series prints again.
+const WARNINGS_REPEATED: usize = 10;
 
 /// The outcome of one `heddle exec`.
 #[derive(Serialize)]
@@ -102,7 +105,7 @@ impl Summary<'_> {
     fn recordings(&self) -> String {
         let count = self.guests.iter().filter(|view| view.guest.has_ended()).count();
         if self.guests.is_empty() {
-            return "heddle: the command started no guest through a stand-in; either QEMU rejected its options, or \
+            return "heddle: the command started no guest through a stand-in; if it tried to, either QEMU rejected its options, or \
                     the command starts QEMU by a path that you must name with --qemu"
                 .into();
         }
@@ -173,9 +176,14 @@ impl Summary<'_> {
                 .chain(failed.into_iter().filter(|_| has_results).filter_map(describe))
                 .collect();
         }
-        let schedule = self.chaos_seed.map_or("no chaos scheduling".into(), |seed| format!("--chaos={seed}"));
+        let schedule = self
+            .chaos_seed
+            .map_or("no chaos scheduling".into(), |seed| format!("chaos seeds from {seed} on"));
         let mut lines =
             vec![format!("heddle: {} of {} failed ({schedule})", self.failed, counted(self.runs, "run"))];
+        // The output of the later runs has buried these.
+        let repeated = self.warnings.iter().filter(|_| self.runs > 1).take(WARNINGS_REPEATED);
+        lines.extend(repeated.map(|warning| format!("heddle: warning: {}", plain(warning))));
         if self.runs > 1 && self.failed == 0 && !self.has_variety {
             lines.push(
                 "heddle: no guest is known to have varied, so the repeats may have tested nothing new".into(),
@@ -191,16 +199,19 @@ impl Summary<'_> {
             ));
             let message = match &test.test {
                 Some(_) => plain(test.message.as_deref().unwrap_or_default()),
-                None if has_results => "the file of --results names no failed test".into(),
+                None if has_results => "the file of --results is unusable, or names no failed test".into(),
                 None => "to learn which test failed, pass its JUnit file with --results".into(),
             };
             let run = test.run.unwrap_or_default();
             lines.push(format!("   run {run}{}: {message}", series::seed_suffix(test.chaos_seed)));
-            let borrowed =
-                |owner| format!("   it started no guest, but may have used that of {}", plain(owner));
-            lines.extend(test.guest_of.as_deref().map(borrowed));
-            lines.extend(test.id.and_then(links::end).map(|url| format!("   {url}")));
-            lines.extend(test.next.as_deref().map(|next| format!("   {}", series::find_cause(next))));
+            for Candidate { id, guest_of, next, .. } in &test.recordings {
+                let owner = guest_of
+                    .as_deref()
+                    .map(|owner| format!("it may have used the guest of {}; ", plain(owner)));
+                let next = next.as_deref().map(series::find_cause).unwrap_or_default();
+                let link = links::after("\n   ", links::end(*id).as_deref());
+                lines.push(format!("   {}{next}{link}", owner.unwrap_or_default()));
+            }
         }
         if !passed.is_empty() {
             let noun = if failed.is_empty() { "test" } else { "other test" };

@@ -17,6 +17,8 @@ use std::collections::{BTreeMap, HashMap};
 
 /// The number of passing runs that `heddle diff` needs.
 const SPARES: usize = 2;
+/// The number of recordings that are offered for one failure.
+const CANDIDATES_MAX: usize = 4;
 
 /// One run that counts.
 #[derive(Clone, Copy)]
@@ -37,7 +39,7 @@ pub struct Tally {
     guests: Vec<GuestView>,
     roles: HashMap<Role, RoleState>,
     /// The tests by their keys. The failures that no test explains have no key.
-    tests: BTreeMap<Option<String>, TestState>,
+    tests: BTreeMap<Option<String>, TestView>,
 }
 
 /// A guest, as `heddle exec -o json` prints it.
@@ -70,12 +72,21 @@ pub struct TestView {
     pub run: Option<u32>,
     /// The chaos seed of that run.
     pub chaos_seed: Option<u64>,
-    /// The id of the recording that is the most likely to show its cause.
-    pub id: Option<RecordingId>,
-    /// The test or the name of that guest, if this test has not started it.
-    pub guest_of: Option<String>,
-    /// With `--repeat`, the command that looks for that cause.
+    /// Up to four recordings that may show its cause, the most likely one first. Each has an `id`, a `next` command, and
+    /// in `guest_of` the test or the name of a guest that this test has not started.
+    pub recordings: Vec<Candidate>,
+    /// With `--repeat`, the command that looks for the cause in the first of those.
     pub next: Option<String>,
+}
+
+/// A recording that may show the cause of a failure.
+#[derive(Clone, Serialize)]
+pub struct Candidate {
+    pub id: RecordingId,
+    pub guest_of: Option<String>,
+    pub next: Option<String>,
+    #[serde(skip)]
+    role: Role,
 }
 
 /// Identifies the guests of different runs that do the same: the first guest of one test, for example.
@@ -103,13 +114,6 @@ struct Spare {
     deletion: Option<Change>,
 }
 
-#[derive(Default)]
-struct TestState {
-    view: TestView,
-    /// The role of the recording in the view.
-    role: Option<Role>,
-}
-
 impl Tally {
     /// Starts a tally. `keeps_spares` is for a command that is repeated.
     pub fn new(keep: KeepRecordings, keeps_spares: bool) -> Tally {
@@ -128,23 +132,28 @@ impl Tally {
                 Some((guest.id.filter(|_| guest.has_ended())?, roles[at].clone()))
             };
             for test in judgement.tests {
-                let state = self.tests.entry(Some(test.key)).or_default();
-                state.view.test.get_or_insert(test.name);
-                state.view.runs += 1;
-                test.failure.into_iter().for_each(|failure| state.fail(failure, id, recording));
+                let view = self.tests.entry(Some(test.key)).or_default();
+                view.test.get_or_insert(test.name);
+                view.runs += 1;
+                test.failure.into_iter().for_each(|failure| view.fail(failure, id, recording));
             }
             if let Some(failure) = judgement.unexplained {
                 self.tests.entry(None).or_default().fail(failure, id, recording);
             }
-            self.tests.entry(None).and_modify(|state| state.view.runs = self.runs);
+            self.tests.entry(None).and_modify(|view| view.runs = self.runs);
         }
-        let guests = reports.into_iter().zip(judgement.guests).zip(roles);
-        guests.filter_map(|((report, judged), role)| self.add_guest(report, &judged, role, id)).collect()
+        let add = |((report, judged), role): ((Report, JudgedGuest), Role)| {
+            // Without a report, a guest of a failed command may be at fault although it exited with 0.
+            let is_good =
+                judged.outcome == Some(RunOutcome::Passed) && !(judgement.has_failed && judged.is_needed);
+            self.add_guest(report, &judged, role, is_good, id)
+        };
+        reports.into_iter().zip(judgement.guests).zip(roles).filter_map(add).collect()
     }
 
     /// Returns the number of passing recordings that the failed tests still lack for `heddle diff`.
     pub fn missing_passes(&self) -> usize {
-        let roles = self.tests.values().filter_map(|test| test.role.as_ref());
+        let roles = self.tests.values().flat_map(|test| &test.recordings).map(|candidate| &candidate.role);
         roles.map(|role| SPARES - self.roles[role].spares.len()).sum()
     }
 
@@ -162,16 +171,14 @@ impl Tally {
 
     /// Returns the tests, those with the most failures first.
     pub fn tests(&self) -> Vec<TestView> {
-        let view = |TestState { view, role }: &TestState| {
-            let next = view.id.zip(role.as_ref()).filter(|_| self.keeps_spares).map(|(id, role)| {
+        let mut views = Vec::from_iter(self.tests.values().cloned());
+        for view in views.iter_mut().filter(|_| self.keeps_spares) {
+            for Candidate { id, next, role, .. } in &mut view.recordings {
                 let passed = self.roles[role].spares.iter().map(|spare| spare.id.short());
-                cause_command(&Vec::from_iter(passed), &id.short())
-            });
-            let guest_of = role.as_ref().map(|role| role.subject.clone());
-            let guest_of = guest_of.filter(|subject| view.test.as_ref().is_some_and(|test| test != subject));
-            TestView { next, guest_of, ..view.clone() }
-        };
-        let mut views = Vec::from_iter(self.tests.values().map(view));
+                *next = Some(cause_command(&Vec::from_iter(passed), &id.short()));
+            }
+            view.next = view.recordings.first().and_then(|first| first.next.clone());
+        }
         views.sort_by_key(|view| std::cmp::Reverse(view.failed));
         views
     }
@@ -186,6 +193,7 @@ impl Tally {
         report: Report,
         judged: &JudgedGuest,
         role: Role,
+        is_good: bool,
         run: Option<RunId>,
     ) -> Option<Change> {
         let position = self.guests.len();
@@ -204,11 +212,10 @@ impl Tally {
         let deletion =
             (self.keep == KeepRecordings::Fail && !judged.is_needed).then(|| change(Action::Delete));
         let role = self.roles.entry(role).or_default();
-        let has_passed = judged.outcome == Some(RunOutcome::Passed);
-        role.is_suspect |= judged.is_needed && !has_passed;
+        role.is_suspect |= judged.is_needed && !is_good;
         role.has_variety |=
             *role.instructions.get_or_insert(view.guest.instructions) != view.guest.instructions;
-        if self.keeps_spares && has_passed && !report.is_lost && role.spares.len() < SPARES {
+        if self.keeps_spares && is_good && !report.is_lost && role.spares.len() < SPARES {
             role.spares.push(Spare { id, guest: position, deletion });
         } else if deletion.is_some() {
             view.kept = false;
@@ -218,7 +225,7 @@ impl Tally {
     }
 }
 
-impl TestState {
+impl TestView {
     /// Counts a failure. The view describes the first one that has a recording.
     fn fail(
         &mut self,
@@ -226,13 +233,18 @@ impl TestState {
         run: RunId,
         find: impl Fn(usize) -> Option<(RecordingId, Role)>,
     ) {
-        self.view.failed += 1;
-        let recording = failure.guest.and_then(find);
-        if self.view.failed == 1 || (self.role.is_none() && recording.is_some()) {
-            (self.view.id, self.role) = recording.unzip();
-            self.view.message = Some(failure.message);
-            self.view.run = Some(run.number);
-            self.view.chaos_seed = run.chaos_seed;
+        self.failed += 1;
+        let candidate = |(id, role): (RecordingId, Role)| {
+            let guest_of = (self.test.as_ref() != Some(&role.subject)).then(|| role.subject.clone());
+            Candidate { id, guest_of, next: None, role }
+        };
+        let found = failure.guests.into_iter().filter_map(find).take(CANDIDATES_MAX);
+        let recordings = Vec::from_iter(found.map(candidate));
+        if self.failed == 1 || (self.recordings.is_empty() && !recordings.is_empty()) {
+            self.recordings = recordings;
+            self.message = Some(failure.message);
+            self.run = Some(run.number);
+            self.chaos_seed = run.chaos_seed;
         }
     }
 }

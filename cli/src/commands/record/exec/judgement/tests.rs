@@ -1,6 +1,7 @@
 //! Judges invented runs, and passes them to a tally.
 //!
-//! A guest is written `TEST:START-END`, in seconds, with `@WORKER` for xdist or `@ATTEMPT` for nextest. A test of the report
+//! A guest is written `TEST:START-END`, in seconds, with `@WORKER` for xdist or `@ATTEMPT` for nextest. A fixture
+//! of pytest adds `@f`. A test of the report
 //! is written `NAME:SECONDS`, with `!` if it failed, `~` if only its first attempt did, and `?` if it was skipped.
 
 use super::super::tally::{RunId, Tally};
@@ -16,7 +17,8 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 fn pytest(name: &str, worker: &str) -> TestName {
-    TestName { name: format!("t.py::{name}"), harness: Harness::Pytest { worker: worker.into() } }
+    let harness = Harness::Pytest { worker: worker.replace('f', ""), is_fixture: worker.contains('f') };
+    TestName { name: format!("t.py::{name}"), harness }
 }
 
 fn nextest(name: &str, attempt: &str) -> TestName {
@@ -68,7 +70,7 @@ fn letters(run: &Run) -> String {
         let letter = guest.outcome.map_or('u', |outcome| outcome.as_str().chars().next().unwrap());
         if guest.is_needed { letter.to_ascii_uppercase() } else { letter }
     };
-    Judgement::new(run).guests.iter().map(letter).collect()
+    Judgement::new(run, &mut HashSet::new()).guests.iter().map(letter).collect()
 }
 
 #[test]
@@ -78,7 +80,14 @@ fn pytest_guest_is_deleted_only_if_it_served_passing_tests_alone() {
         ("shared", "a:0-8", "a:3 b:3! c:3", 1, "F"),
         ("shared, but started late in a long test", "a:7-9", "a:8 b:1!", 1, "U"),
         ("shared by another module", "a:0-5 c:6-11", "a:3 b:3 c:3 d:3!", 1, "pF"),
-        ("shared after the failure", "b:3-8", "a:3! b:3 c:3", 1, "p"),
+        ("own fixtures", "a:0-2@f b:3-5@f c:6-8@f", "a:3 b:3! c:3", 1, "pFp"),
+        ("shared after the failure", "b:3-8 d:9-10", "a:3! b:3 c:3 d:3", 1, "pp"),
+        ("shared until the harness may have broken off", "b:3-8", "a:3! b:3", 1, "U"),
+        ("two shared", "a:0-9@f b:3-9@f", "a:3 b:3 c:3!", 1, "UU"),
+        ("a fixture passes on a result", "a:0-2@f b:3-5", "a:3 b:3 c:1!", 1, "UU"),
+        ("a fixture before a shared one", "a:0-2@f b:3-8@f", "a:3 b:3 c:3!", 1, "pF"),
+        ("shared, late and restarted", "a:7-9@f b:9-10", "a:8 b:3!", 1, "UF"),
+        ("unnamed and retried", ":0-2 :3-5", "a:3 a:3", 0, "UU"),
         ("shared beside an own guest", "a:0-8 b:3-5", "a:3 b:3! c:3", 1, "UF"),
         ("shared, late, beside an own guest", "a:7-10 b:8-9", "a:8 b:2!", 1, "UF"),
         ("shared and restarted", "a:0-4 b:4-5", "a:3 b:3!", 1, "UF"),
@@ -103,7 +112,7 @@ fn guests_of_other_harnesses_are_judged_by_their_attempts_and_lifetimes() {
     assert_eq!(letters(&run(nextest, "b:0-2 b:3-5", "b:3~", 0)), "UU");
     assert_eq!(letters(&run(nextest, "a:0-2@1 b:0-9@1", "a:3 b:3 c:3!", 100)), "pF");
     assert_eq!(letters(&run(other, "a:0-2 b:3-5 c:6-8", "a: b:! c:", 1)), "pFp");
-    assert_eq!(letters(&run(other, "a:0-2 b:1-3", "a:3 b:3!", 1)), "pF");
+    assert_eq!(letters(&run(other, "a:8-11 b:10-12", "a:10 b:3!", 1)), "UF");
     assert_eq!(letters(&run(other, "a:0-8 b:3-5", "a: b:!", 1)), "UF");
     assert_eq!(letters(&run(other, "a:0-2", "b:! a:", 1)), "U");
 }
@@ -119,22 +128,55 @@ fn report_of_another_run_of_the_harness_judges_no_guest() {
     assert_eq!(letters(&twice), "Up");
     set_period(&mut twice, 20, 23);
     assert_eq!(letters(&twice), "PP");
-    assert!(Judgement::new(&twice).warnings[0].contains("stale"));
+    assert!(Judgement::new(&twice, &mut HashSet::new()).warnings[0].contains("stale"));
 }
 
 #[test]
 fn without_a_report_a_test_is_blamed_only_on_evidence() {
-    let blamed = |run: &Run| {
-        let Judgement { tests, unexplained, .. } = Judgement::new(run);
+    let mut tolerated = HashSet::new();
+    let mut blamed = |harness: fn(&str, &str) -> TestName, guests, crashed: &[usize], code| {
+        let mut run = run(harness, guests, "", code);
+        crashed.iter().for_each(|at| run.reports[*at].end = End::Failed);
+        let Judgement { tests, unexplained, .. } = Judgement::new(&run, &mut tolerated);
         let failed = tests.into_iter().filter(|test| test.failure.is_some()).map(|test| test.name);
-        Vec::from_iter(failed.chain(unexplained.map(|_| "the command".into())))
+        Vec::from_iter(failed.chain(unexplained.map(|_| "the command".into()))).join(" ")
     };
-    let mut suite = run(pytest, "a:0-2 b:3-5", "", 1);
-    assert_eq!(blamed(&suite), ["the command"]);
-    suite.reports[1].end = End::Failed;
-    assert_eq!(blamed(&suite), ["t.py::b"]);
-    assert_eq!(blamed(&run(pytest, "a:0-9", "", 1)), ["the command"]);
-    assert_eq!(blamed(&run(other, ":0-2", "", 1)), ["fw"]);
+    assert_eq!(blamed(pytest, "a:0-2 b:3-5", &[1], 1), "the command");
+    assert_eq!(blamed(pytest, "a:0-9", &[], 1), "the command");
+    assert_eq!(blamed(other, ":0-2", &[], 1), "fw");
+    assert_eq!(blamed(other, "a:0-2 b:3-5", &[], 1), "the command");
+    assert_eq!(blamed(other, "a:0-2 b:3-5", &[1], 1), "b");
+    assert_eq!(blamed(other, "a:0-2 b:3-5", &[1], 0), "");
+    assert_eq!(blamed(other, "a:0-2 b:3-5", &[1], 1), "the command");
+}
+
+#[test]
+fn unusable_report_gives_no_guest_of_a_failed_command_an_outcome() {
+    let run = Run { results: Some(Results::parse("")), ..run(pytest, "a:0-2 b:3-5", "", 1) };
+    assert_eq!(letters(&run), "UU");
+}
+
+#[test]
+fn failure_offers_every_guest_that_was_running() {
+    let judgement = Judgement::new(
+        &run(pytest, "a:0-12@f b:3-5@f c:6-12@f d:9-11", "a:3 b:3 c:3 d:3!", 1),
+        &mut HashSet::new(),
+    );
+    assert_eq!(judgement.tests[3].failure.as_ref().unwrap().guests, [3, 2, 0]);
+}
+
+#[test]
+fn guest_that_exits_with_0_before_a_timeout_is_compared_with_passing_runs() {
+    let mut tally = Tally::new(KeepRecordings::Fail, true);
+    for (number, code) in (1..).zip([0, 124, 0]) {
+        let mut run = run(other, ":0-2", "", code);
+        run.reports[0].end = End::Exited;
+        let judgement = Judgement::new(&run, &mut HashSet::new());
+        tally.add(run.reports, judgement, Some(RunId { number, chaos_seed: None }));
+    }
+    assert!(tally.release_spares().is_empty());
+    let [a, b, bad] = [0, 2, 1].map(|at| tally.guests()[at].guest.id.unwrap().short());
+    assert_eq!(tally.tests()[0].next, Some(format!("heddle diff {a} {b} {bad}")));
 }
 
 #[test]
@@ -145,7 +187,7 @@ fn series_keeps_the_failures_and_two_passes_of_their_guest() {
     for (number, mark) in (1..).zip(["", "!", "", "", "!"]) {
         let run = run(pytest, "a:0-2 b:3-8", &format!("a:3 b:3 c:3{mark}"), mark.len() as i32);
         ids.extend(run.reports.iter().map(|report| report.guest.id.unwrap()));
-        let judgement = Judgement::new(&run);
+        let judgement = Judgement::new(&run, &mut HashSet::new());
         deleted.extend(tally.add(run.reports, judgement, Some(RunId { number, chaos_seed: None })));
         assert_eq!(tally.missing_passes(), usize::from(number == 2));
     }
@@ -160,5 +202,5 @@ fn series_keeps_the_failures_and_two_passes_of_their_guest() {
     assert_eq!(rates, [("t.py::c", 2, 5), ("t.py::a", 0, 5), ("t.py::b", 0, 5)]);
     let [a, b, bad] = [1, 5, 3].map(|at| ids[at].short());
     assert_eq!(tests[0].next, Some(format!("heddle diff {a} {b} {bad}")));
-    assert_eq!(tests[0].guest_of.as_deref(), Some("t.py::b"));
+    assert_eq!(tests[0].recordings[0].guest_of.as_deref(), Some("t.py::b"));
 }

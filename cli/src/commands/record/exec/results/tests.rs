@@ -30,7 +30,7 @@ fn finds_the_tests_of_pytest_with_parameters_workers_and_a_prefix() {
             ("test_retried", Some(Status::Unclear)),
             ("test_param", None),
         ] {
-            let harness = Harness::Pytest { worker: String::new() };
+            let harness = Harness::Pytest { worker: String::new(), is_fixture: false };
             assert_eq!(status(&results, &format!("tests/test_fw.py::{id}"), harness), expected, "{id}");
         }
     }
