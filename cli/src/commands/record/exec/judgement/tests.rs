@@ -9,7 +9,7 @@ use super::super::verdict::Verdict;
 use super::*;
 use crate::args::KeepRecordings;
 use crate::stand_in::report::State;
-use crate::stand_in::test_name::TestName;
+use crate::stand_in::test_name::{Harness, TestName};
 use heddle_node::delivery::change::Action;
 use heddle_proto::RecordingId;
 use std::os::unix::process::ExitStatusExt;
