@@ -9,7 +9,7 @@ use crate::catalog::import::find_or_import;
 use crate::catalog::recordings::{self, Recording, name_and_id};
 use crate::catalog::symbols::store_symbol_files;
 use crate::cluster::Cluster;
-use crate::exit::{ErrorKind, NOTHING, OK, coded, exit_code};
+use crate::exit::{ErrorKind, NOTHING, OK, coded, error_kind, exit_code};
 use crate::output::{self, counted};
 use crate::work::batch::with_events;
 use crate::work::locate::{self, Point};
@@ -203,15 +203,14 @@ async fn ensure_process(
         let tasks = Some(TaskFilter { process: Some(process.into()) });
         let question = Question::Profile { coverage: Coverage::None, tasks };
         let query = Query { question, symbol_files: symbol_files.to_vec() };
-        match queries::profile(cluster, recording, target, query, spans, Format::Json).await {
-            Ok(profile) if profile.instructions() > 0 => return Ok(()),
-            Ok(_) => {}
-            Err(error) => {
-                return Err(coded(
-                    NOTHING,
-                    format!("no hits, but cannot check that {process:?} ran: {error:#}"),
-                ));
-            }
+        let profile = queries::profile(cluster, recording, target, query, spans, Format::Json).await;
+        // The command has already earned the exit code for no hits.
+        let profile = profile.map_err(|error| {
+            error_kind(&error)
+                .error(NOTHING, format!("no hits, but cannot check that {process:?} ran: {error:#}"))
+        })?;
+        if profile.instructions() > 0 {
+            return Ok(());
         }
     }
     Err(coded(NOTHING, format!("no process or task {process:?} ever runs; `heddle profile` lists them")))

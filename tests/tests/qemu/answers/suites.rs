@@ -157,5 +157,5 @@ fn unusable_report_keeps_the_recordings_of_a_passing_command() {
         let output = exec(&guest, "--keep fail --results r.xml", &script).expect(0);
         assert!(output.err.contains(&format!("warning: r.xml: {warning}")), "{}", output.err);
     }
-    assert_eq!(outcomes(&guest), ["boot passed"; 4]);
+    assert_eq!(outcomes(&guest), ["boot passed", "boot unknown", "boot unknown", "boot unknown"]);
 }

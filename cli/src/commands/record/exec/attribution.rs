@@ -5,7 +5,7 @@
 //! started, limit which tests those can be. Whatever they leave open counts against the guest.
 
 use super::results::{Results, Status};
-use crate::stand_in::report::Report;
+use crate::stand_in::report::{End, Report};
 use crate::stand_in::test_name::Harness;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -56,6 +56,8 @@ struct Guest<'a> {
     harness: &'a Harness,
     start: Duration,
     end: Duration,
+    /// Whether the guest ended by itself.
+    has_exited: bool,
     /// Whether the guest is known to have outlived its test.
     is_shared: bool,
     /// Whether the guest is known to have lived no longer than its test took. It may still have outlived a test that
@@ -117,10 +119,7 @@ impl<'a> Attribution<'a> {
         let judge = |(&test, &shared): (&usize, &usize)| {
             let has_own = !self.started_by[test].is_empty();
             if !self.was_available(guest, test) {
-                // A fixture may have run its guest to the end, and passed on only the result.
-                let is_fixture = matches!(guest.harness, Harness::Pytest { is_fixture: true, .. });
-                return (is_fixture && test > guest.test && !has_own && shared == 0)
-                    .then_some(Served::Doubtful(test));
+                return self.may_have_left_result(guest, test).then_some(Served::Doubtful(test));
             }
             let has_failed = self.results.tests[test].status.message().is_some();
             let is_only = guest.is_shared && shared == 1 && !has_own;
@@ -136,12 +135,29 @@ impl<'a> Attribution<'a> {
         }
     }
 
-    /// Returns the guests of other tests that were available to a test, the latest first. If the test has a guest of its own
-    /// or a shared one, omits those that are not known to be shared.
+    /// Returns the guests of other tests that a test is likely to have used, the most likely one first.
     pub fn borrowed_by(&self, test: usize) -> Vec<usize> {
         let has_guest = !self.started_by[test].is_empty() || self.suspects.get(&test) > Some(&0);
-        let is_borrowed = |guest: Guest| (guest.is_shared || !has_guest) && self.was_available(&guest, test);
-        (0..self.guests.len()).rev().filter(|at| self.guests[*at].is_some_and(is_borrowed)).collect()
+        let rank = |guest: &Guest| match self.was_available(guest, test) {
+            true if guest.is_shared => Some(0),
+            _ if guest.has_exited && self.may_have_left_result(guest, test) => Some(1),
+            true if !has_guest => Some(2),
+            _ => self.may_have_left_result(guest, test).then_some(3),
+        };
+        let ranked =
+            (0..self.guests.len()).rev().filter_map(|at| Some((rank(self.guests[at].as_ref()?)?, at)));
+        let mut ranked = Vec::from_iter(ranked);
+        ranked.sort_by_key(|(rank, _)| *rank);
+        ranked.into_iter().map(|(_, at)| at).collect()
+    }
+
+    /// Returns whether a fixture may have run a guest to its end, and given the result to a later test without a guest. A
+    /// fixture rarely stops such a guest, so one that was stopped counts only if the test had no shared guest either.
+    fn may_have_left_result(&self, guest: &Guest, test: usize) -> bool {
+        matches!(guest.harness, Harness::Pytest { is_fixture: true, .. })
+            && test > guest.test
+            && self.started_by[test].is_empty()
+            && (guest.has_exited || self.suspects.get(&test) == Some(&0))
     }
 
     /// Returns whether a guest may have been running during a test that did not start it.
@@ -183,6 +199,7 @@ impl<'a> Guest<'a> {
             harness: &name.harness,
             start: report.started,
             end,
+            has_exited: report.end != End::WithoutCode,
             is_shared: fits == Some(false),
             fits: fits == Some(true),
             successor: None,

@@ -63,9 +63,15 @@ impl Judgement {
         let mut judgement = Judgement::by_command(run, tolerated);
         for (guest, report) in judgement.guests.iter_mut().zip(&run.reports) {
             guest.is_needed = true;
-            // An outcome would be taken for that of the guest's test.
-            guest.outcome = guest.outcome.filter(|_| !judgement.has_failed || report.end == End::Failed);
+            // The command's exit code may hide the failure of a test, or be due to another test.
+            guest.outcome = (report.end == End::Failed).then_some(RunOutcome::Failed);
+            guest.failure.get_or_insert_with(|| RunFailure {
+                has_unreliable_exit_code: true,
+                ..RunFailure::new("the result of its test is unknown")
+            });
         }
+        let blamed = judgement.tests.drain(..).find_map(|test| test.failure);
+        judgement.unexplained = judgement.unexplained.or(blamed);
         judgement.warnings.push(format!("{reason}; the recordings are kept"));
         judgement
     }

@@ -238,10 +238,14 @@ fn attribute(element: &BytesStart, name: &str) -> Result<Option<String>> {
     Ok(Some(found.normalized_value(XmlVersion::default())?.into()))
 }
 
-/// Returns the attribute `time`. Many harnesses write 0 if they do not measure it.
+/// Returns the longest time that the attribute `time` may stand for. Many harnesses write 0 if they do not measure it.
 fn duration(element: &BytesStart) -> Result<Option<Duration>> {
-    let seconds = attribute(element, "time")?.and_then(|text| text.parse().ok());
-    Ok(seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()).filter(|time| !time.is_zero()))
+    let parse = |text: String| {
+        let time = Duration::try_from_secs_f64(text.parse().ok()?).ok().filter(|time| !time.is_zero())?;
+        // A shell script counts whole seconds.
+        time.checked_add(Duration::from_secs((!text.contains('.')).into()))
+    };
+    Ok(attribute(element, "time")?.and_then(parse))
 }
 
 /// Returns the time since the Unix epoch. pytest 7 writes the local time without its zone.

@@ -213,7 +213,8 @@ impl Summary<'_> {
                 lines.push(format!("   {}{next}{link}", owner.unwrap_or_default()));
             }
         }
-        if !passed.is_empty() {
+        // Any of them may have caused a failure that no test explains.
+        if !passed.is_empty() && failed.iter().all(|test| test.test.is_some()) {
             let noun = if failed.is_empty() { "test" } else { "other test" };
             let is_complete = passed.iter().all(|test| test.runs == self.runs);
             let runs = if is_complete { "every run" } else { "every run for which their result is known" };

@@ -53,7 +53,7 @@ fn run(harness: fn(&str, &str) -> TestName, guests: &str, tests: &str, code: i32
             (time, "?") => (time, "<skipped/>"),
             (time, _) => (time, ""),
         };
-        format!("<testcase classname='t' name='{name}' time='{time}'>{detail}</testcase>")
+        format!("<testcase classname='t' name='{name}' time='{time}.0'>{detail}</testcase>")
     };
     let cases = String::from_iter(tests.split_whitespace().map(case));
     Run {
@@ -127,7 +127,7 @@ fn report_of_another_run_of_the_harness_judges_no_guest() {
     set_period(&mut twice, 10, 13);
     assert_eq!(letters(&twice), "Up");
     set_period(&mut twice, 20, 23);
-    assert_eq!(letters(&twice), "PP");
+    assert_eq!(letters(&twice), "UU");
     assert!(Judgement::new(&twice, &mut HashSet::new()).warnings[0].contains("stale"));
 }
 
@@ -151,9 +151,24 @@ fn without_a_report_a_test_is_blamed_only_on_evidence() {
 }
 
 #[test]
-fn unusable_report_gives_no_guest_of_a_failed_command_an_outcome() {
-    let run = Run { results: Some(Results::parse("")), ..run(pytest, "a:0-2 b:3-5", "", 1) };
-    assert_eq!(letters(&run), "UU");
+fn unusable_report_gives_no_guest_an_outcome_and_no_test_a_result() {
+    for code in [0, 1] {
+        let run = Run { results: Some(Results::parse("")), ..run(other, "a:0-2", "", code) };
+        assert_eq!(letters(&run), "U");
+        let Judgement { tests, unexplained, .. } = Judgement::new(&run, &mut HashSet::new());
+        assert_eq!(
+            (tests.len(), unexplained.map(|failure| failure.guests)),
+            (0, (code == 1).then(|| vec![0]))
+        );
+    }
+}
+
+#[test]
+fn guest_that_a_fixture_ran_to_its_end_is_kept_beside_a_shared_one() {
+    let mut run = run(pytest, "a:0-12@f b:3-5@f c:6-8", "a:3 b:3 c:3 d:3!", 1);
+    run.reports[1].end = End::Exited;
+    assert_eq!(letters(&run), "FUU");
+    assert_eq!(Judgement::new(&run, &mut HashSet::new()).tests[3].failure.as_ref().unwrap().guests, [0, 1]);
 }
 
 #[test]

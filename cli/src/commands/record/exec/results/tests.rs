@@ -70,7 +70,7 @@ fn period_spans_all_suites() {
                 <testsuite timestamp='1970-01-01T00:00:20Z' time='1'/></testsuites>";
     assert_eq!(
         Results::parse(text).unwrap().period,
-        Some(Duration::from_millis(10_500)..Duration::from_secs(21))
+        Some(Duration::from_millis(10_500)..Duration::from_secs(22))
     );
     let now = Local::now();
     let local = parse_timestamp(&now.format("%Y-%m-%dT%H:%M:%S%.6f").to_string());
