@@ -76,7 +76,7 @@ pub struct Exec {
     /// Run the command this many times, one run after another, and print the failure rate of each test.
     ///
     /// Every run receives the same piped input. Heddle exits as the command did in its first failed run, or with 3 if only
-    /// --results shows a failure. It stops at once if the first run fails without starting a guest.
+    /// a test failed. It stops at once if the first run fails without starting a guest.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..), help_heading = REPEAT)]
     pub repeat: Option<u32>,
     /// Stop repeating after the first failed run.

@@ -101,6 +101,11 @@ pub struct Report {
 }
 
 impl Report {
+    /// Returns the number of nextest's attempt at the guest's test.
+    pub fn attempt(&self) -> Option<usize> {
+        if let Harness::Nextest { attempt } = self.test.as_ref()?.harness { attempt } else { None }
+    }
+
     /// Returns whether pytest or nextest has named the guest's test.
     pub fn is_in_suite(&self) -> bool {
         self.test.as_ref().is_some_and(|test| test.harness != Harness::Other)

@@ -110,7 +110,7 @@ pub fn find_cause(command: &str) -> String {
     let is_diff = command.starts_with("heddle diff");
     format!(
         "{}: {command}",
-        if is_diff { "to find the cause" } else { "to look for a race, as no two runs passed" }
+        if is_diff { "to find the cause" } else { "to look for a race, as no two recordings passed" }
     )
 }
 

@@ -27,7 +27,7 @@ use heddle_proto::run::EXEC;
 use judgement::Judgement;
 use runner::{Run, Runner};
 use rustix::process::Signal;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use summary::Summary;
@@ -46,10 +46,10 @@ struct Series<'a> {
     strict_code: Option<u8>,
     /// Whether a part of a run has not reached the cluster.
     is_cut_off: bool,
-    /// The warnings about `--results` that have been printed.
+    /// The warnings that have been printed.
     warnings: Vec<String>,
     /// The tests whose guest has failed in a run that passed.
-    tolerated: HashSet<String>,
+    tolerated: BTreeSet<String>,
 }
 
 /// Runs `heddle exec`, and exits as the command did.
@@ -106,7 +106,7 @@ pub async fn run(arguments: Exec, mut settings: Settings, format: Format) -> Res
         strict_code: None,
         is_cut_off: false,
         warnings: vec![],
-        tolerated: HashSet::new(),
+        tolerated: BTreeSet::new(),
     };
     let own_code = series.run_and_report().await;
     let Series { runner, status, .. } = series;
@@ -210,8 +210,12 @@ impl Series<'_> {
             judgement.guests.iter_mut().for_each(|guest| guest.is_needed = true);
         }
         let path = arguments.results.clone().unwrap_or_default();
-        for warning in &judgement.warnings {
-            let warning = format!("{}: {warning}", path.display());
+        let mut warnings =
+            Vec::from_iter(judgement.warnings.iter().map(|text| format!("{}: {text}", path.display())));
+        warnings.extend(self.tolerated.iter().filter(|_| arguments.repeat.is_some()).map(|test| {
+            format!("{test}: {}, but the command passed; such recordings are kept", verdict::GUEST_FAILED)
+        }));
+        for warning in warnings {
             if !self.warnings.contains(&warning) {
                 eprint_line(format_args!("heddle: warning: {}", plain(&warning)));
                 self.warnings.push(warning);
@@ -254,6 +258,7 @@ impl Series<'_> {
             failed: tally.failed,
             chaos_seed,
             tests: tally.tests(),
+            was_interrupted: signal.is_some(),
             has_variety: tally.has_variety(),
             guests,
             warnings: &self.warnings,

@@ -76,9 +76,9 @@ impl RunResult {
             }
             Some(ConsoleComparison::Same) | None => None,
         });
-        lines.extend(
-            details.slowdown.map(|ratio| format!("executed {ratio:.2} times as many instructions as before")),
-        );
+        lines.extend(details.slowdown.map(|ratio| {
+            format!("executed {ratio:.2} times as many instructions as before, apart from waits for input")
+        }));
         lines.extend(details.notes.iter().filter(|note| *note != NO_EXIT_CODE).map(|note| plain(note)));
         let lines: Vec<String> = lines.iter().map(|line| format!("{name}: {line}")).collect();
         (!lines.is_empty()).then(|| lines.join("\n"))

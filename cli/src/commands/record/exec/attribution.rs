@@ -151,13 +151,15 @@ impl<'a> Attribution<'a> {
         ranked.into_iter().map(|(_, at)| at).collect()
     }
 
-    /// Returns whether a fixture may have run a guest to its end, and given the result to a later test without a guest. A
-    /// fixture rarely stops such a guest, so one that was stopped counts only if the test had no shared guest either.
+    /// Returns whether a fixture may have run a guest to its end, and given the result to a later test whose fixtures start
+    /// none. A fixture rarely stops such a guest, so one that was stopped counts only if the test had no guest at all.
     fn may_have_left_result(&self, guest: &Guest, test: usize) -> bool {
-        matches!(guest.harness, Harness::Pytest { is_fixture: true, .. })
-            && test > guest.test
-            && self.started_by[test].is_empty()
-            && (guest.has_exited || self.suspects.get(&test) == Some(&0))
+        let mut own = self.started_by[test].iter().filter_map(|at| self.guests[*at]);
+        let lacks_guest = match guest.has_exited {
+            true => !own.any(|other| other.is_fixture()),
+            false => own.next().is_none() && self.suspects.get(&test) == Some(&0),
+        };
+        guest.is_fixture() && test > guest.test && lacks_guest
     }
 
     /// Returns whether a guest may have been running during a test that did not start it.
@@ -171,15 +173,12 @@ impl<'a> Attribution<'a> {
                 let overlaps = other.start < guest.end && guest.start < other.end;
                 // The test may have used a shared guest, and then restarted it.
                 let is_replaced = guest.successor == Some(test);
-                match (guest.harness, other.harness) {
-                    (
-                        Harness::Pytest { is_fixture, .. },
-                        Harness::Pytest { is_fixture: is_new_fixture, .. },
-                    ) => {
-                        let may_be_shared = guest.is_shared || (*is_fixture && !is_new_fixture);
+                match guest.harness {
+                    Harness::Pytest { .. } => {
+                        let may_be_shared = guest.is_shared || (guest.is_fixture() && !other.is_fixture());
                         (overlaps && guest.start < other.start) || (is_replaced && may_be_shared)
                     }
-                    (Harness::Nextest { .. }, _) if guest.fits => false,
+                    Harness::Nextest { .. } if guest.fits => false,
                     _ => overlaps || (is_replaced && guest.is_shared),
                 }
             },
@@ -230,6 +229,10 @@ impl<'a> Guest<'a> {
             Harness::Nextest { .. } => !self.fits,
             Harness::Other => true,
         }
+    }
+
+    fn is_fixture(&self) -> bool {
+        matches!(self.harness, Harness::Pytest { is_fixture: true, .. })
     }
 
     fn worker(&self) -> Option<&str> {

@@ -7,7 +7,10 @@ use super::runner::Run;
 use super::verdict;
 use crate::stand_in::report::{End, Report};
 use heddle_proto::run::{RunFailure, RunOutcome};
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+/// The reason for the failure of an attempt that was not the last one.
+const RETRIED: &str = "nextest retried its test";
 
 /// The result of one run.
 #[derive(Default)]
@@ -51,7 +54,7 @@ pub struct TestFailure {
 
 impl Judgement {
     /// Judges a run. `tolerated` collects the tests whose guest has failed in a run that passed.
-    pub fn new(run: &Run, tolerated: &mut HashSet<String>) -> Judgement {
+    pub fn new(run: &Run, tolerated: &mut BTreeSet<String>) -> Judgement {
         let reason = match &run.results {
             None => return Judgement::by_command(run, tolerated),
             Some(Ok(results)) if is_stale(results, &run.reports) => {
@@ -76,14 +79,14 @@ impl Judgement {
         judgement
     }
 
-    fn by_command(Run { verdict, reports, .. }: &Run, tolerated: &mut HashSet<String>) -> Judgement {
+    fn by_command(Run { verdict, reports, .. }: &Run, tolerated: &mut BTreeSet<String>) -> Judgement {
         let has_failed = !verdict.has_passed();
         let judge = |(report, failure): (&Report, Option<RunFailure>)| JudgedGuest {
             outcome: verdict.outcome(report, failure.as_ref()),
             failure,
             is_needed: has_failed,
         };
-        let guests = Vec::from_iter(reports.iter().zip(verdict.failures(reports)).map(judge));
+        let mut guests = Vec::from_iter(reports.iter().zip(verdict.failures(reports)).map(judge));
         let mut by_name = BTreeMap::<String, Vec<usize>>::new();
         for (at, report) in reports.iter().enumerate() {
             by_name.entry(report.subject()).or_default().push(at);
@@ -95,6 +98,27 @@ impl Judgement {
         // A suite may have other tests, which share a guest or need none, and a test may expect a crash.
         let is_explained = (is_alone || !crashed.is_empty()) && !reports.iter().any(Report::is_in_suite);
         let mut judgement = Judgement { has_failed, ..Judgement::default() };
+        by_name.retain(|name, own| {
+            let last_attempt = own.iter().map(|at| reports[*at].attempt()).max().flatten();
+            let mut retried = own.clone();
+            retried.retain(|at| reports[*at].attempt() < last_attempt);
+            if retried.is_empty() {
+                return true;
+            }
+            for at in &retried {
+                let failure = RunFailure { has_unreliable_exit_code: true, ..RunFailure::new(RETRIED) };
+                guests[*at] = JudgedGuest {
+                    outcome: Some(RunOutcome::Failed),
+                    failure: Some(failure),
+                    is_needed: true,
+                };
+            }
+            let failure =
+                Some(TestFailure { message: RETRIED.into(), guests: by_suspicion(reports, retried) });
+            judgement.tests.push(JudgedTest { key: name.clone(), name: name.clone(), failure });
+            judgement.has_failed = true;
+            false
+        });
         if has_failed && !is_explained {
             let suspects = if is_alone { Vec::from_iter(0..reports.len()) } else { crashed };
             let failure = TestFailure { message: verdict.reason(), guests: by_suspicion(reports, suspects) };
@@ -106,6 +130,7 @@ impl Judgement {
                 true if has_crashed => Some(verdict::GUEST_FAILED.into()),
                 true if is_alone => Some(verdict.reason()),
                 true if own.iter().any(|at| guests[*at].outcome != Some(RunOutcome::Passed)) => continue,
+                false if own.iter().any(|at| reports[*at].end == End::Failed) => continue,
                 _ => None,
             };
             let failure = message.map(|message| TestFailure { message, guests: by_suspicion(reports, own) });

@@ -2,7 +2,7 @@
 
 use super::tally::{Candidate, GuestView, TestView};
 use crate::args::{Exec, Format};
-use crate::output::{self, counted, eprint_line, grouped, links, plain, table};
+use crate::output::{self, counted, eprint_line, grouped, links, plain, quoted, table};
 use crate::stand_in::report::{Guest, State};
 use crate::work::series::{self, RunVerification};
 use anyhow::Result;
@@ -10,7 +10,7 @@ use heddle_proto::run::RunOutcome;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// The number of warnings about `--results` that the end of a series prints again.
+/// The number of warnings that the end of a series prints again.
 const WARNINGS_REPEATED: usize = 10;
 
 /// The outcome of one `heddle exec`.
@@ -33,13 +33,16 @@ pub struct Summary<'a> {
     /// The guests. Each has `recording`, `id`, `state`, `exit_code`, `instructions`, `notes`, `problems`, `test`, `outcome`,
     /// `kept` and `run`.
     pub guests: &'a [GuestView],
-    /// The problems with the file of `--results`.
+    /// The doubts about the results, such as a problem with the file of `--results`.
     pub warnings: &'a [String],
     /// The verdicts of `--verify`.
     pub verifications: Vec<RunVerification>,
     /// How to upload the data that an outage has left on this machine.
     #[serde(skip)]
     pub upload_advice: Option<String>,
+    /// Whether a signal has ended the last run.
+    #[serde(skip)]
+    pub was_interrupted: bool,
     /// Whether the runs are known to have differed.
     #[serde(skip)]
     pub has_variety: bool,
@@ -181,6 +184,13 @@ impl Summary<'_> {
             .map_or("no chaos scheduling".into(), |seed| format!("chaos seeds from {seed} on"));
         let mut lines =
             vec![format!("heddle: {} of {} failed ({schedule})", self.failed, counted(self.runs, "run"))];
+        if self.was_interrupted {
+            let selector = quoted(&format!("{},outcome!=passed", self.selector));
+            lines.push(format!(
+                "heddle: the interrupted run is not counted; see `heddle get recordings -l {}`",
+                plain(&selector)
+            ));
+        }
         // The output of the later runs has buried these.
         let repeated = self.warnings.iter().filter(|_| self.runs > 1).take(WARNINGS_REPEATED);
         lines.extend(repeated.map(|warning| format!("heddle: warning: {}", plain(warning))));
@@ -217,7 +227,11 @@ impl Summary<'_> {
         if !passed.is_empty() && failed.iter().all(|test| test.test.is_some()) {
             let noun = if failed.is_empty() { "test" } else { "other test" };
             let is_complete = passed.iter().all(|test| test.runs == self.runs);
-            let runs = if is_complete { "every run" } else { "every run for which their result is known" };
+            let runs = if is_complete && !self.was_interrupted {
+                "every run"
+            } else {
+                "every run for which their result is known"
+            };
             lines.push(format!("{} passed in {runs}", counted(passed.len(), noun)));
         }
         lines

@@ -7,7 +7,7 @@ use super::judgement::{JudgedGuest, Judgement, TestFailure};
 use crate::args::KeepRecordings;
 use crate::catalog::run_ending::end_labels;
 use crate::stand_in::report::{Guest, Report};
-use crate::stand_in::test_name::{Harness, TestName};
+use crate::stand_in::test_name::TestName;
 use crate::work::series::cause_command;
 use heddle_node::delivery::change::{Action, Change};
 use heddle_proto::RecordingId;
@@ -209,10 +209,11 @@ impl Tally {
         let id = view.guest.id.filter(|_| view.guest.has_ended())?;
         view.outcome = judged.outcome.map(RunOutcome::as_str);
         let change = |action| Change { id, token: report.token, action };
-        let deletion =
-            (self.keep == KeepRecordings::Fail && !judged.is_needed).then(|| change(Action::Delete));
+        // A series is a search for failures, including those that its harness overlooks.
+        let is_needed = judged.is_needed || (self.keeps_spares && judged.outcome == Some(RunOutcome::Failed));
+        let deletion = (self.keep == KeepRecordings::Fail && !is_needed).then(|| change(Action::Delete));
         let role = self.roles.entry(role).or_default();
-        role.is_suspect |= judged.is_needed && !is_good;
+        role.is_suspect |= is_needed && !is_good;
         role.has_variety |=
             *role.instructions.get_or_insert(view.guest.instructions) != view.guest.instructions;
         if self.keeps_spares && is_good && !report.is_lost && role.spares.len() < SPARES {
@@ -253,11 +254,7 @@ impl TestView {
 fn roles(reports: &[Report]) -> Vec<Role> {
     let mut counts = HashMap::new();
     let role = |report: &Report| {
-        let attempt = match report.test.as_ref().map(|test| &test.harness) {
-            Some(Harness::Nextest { attempt }) => *attempt,
-            _ => None,
-        };
-        let count = counts.entry((report.subject(), attempt)).or_default();
+        let count = counts.entry((report.subject(), report.attempt())).or_default();
         *count += 1;
         Role { subject: report.subject(), number: *count }
     };

@@ -70,7 +70,7 @@ fn letters(run: &Run) -> String {
         let letter = guest.outcome.map_or('u', |outcome| outcome.as_str().chars().next().unwrap());
         if guest.is_needed { letter.to_ascii_uppercase() } else { letter }
     };
-    Judgement::new(run, &mut HashSet::new()).guests.iter().map(letter).collect()
+    Judgement::new(run, &mut BTreeSet::new()).guests.iter().map(letter).collect()
 }
 
 #[test]
@@ -128,12 +128,12 @@ fn report_of_another_run_of_the_harness_judges_no_guest() {
     assert_eq!(letters(&twice), "Up");
     set_period(&mut twice, 20, 23);
     assert_eq!(letters(&twice), "UU");
-    assert!(Judgement::new(&twice, &mut HashSet::new()).warnings[0].contains("stale"));
+    assert!(Judgement::new(&twice, &mut BTreeSet::new()).warnings[0].contains("stale"));
 }
 
 #[test]
 fn without_a_report_a_test_is_blamed_only_on_evidence() {
-    let mut tolerated = HashSet::new();
+    let mut tolerated = BTreeSet::new();
     let mut blamed = |harness: fn(&str, &str) -> TestName, guests, crashed: &[usize], code| {
         let mut run = run(harness, guests, "", code);
         crashed.iter().for_each(|at| run.reports[*at].end = End::Failed);
@@ -155,7 +155,7 @@ fn unusable_report_gives_no_guest_an_outcome_and_no_test_a_result() {
     for code in [0, 1] {
         let run = Run { results: Some(Results::parse("")), ..run(other, "a:0-2", "", code) };
         assert_eq!(letters(&run), "U");
-        let Judgement { tests, unexplained, .. } = Judgement::new(&run, &mut HashSet::new());
+        let Judgement { tests, unexplained, .. } = Judgement::new(&run, &mut BTreeSet::new());
         assert_eq!(
             (tests.len(), unexplained.map(|failure| failure.guests)),
             (0, (code == 1).then(|| vec![0]))
@@ -168,14 +168,36 @@ fn guest_that_a_fixture_ran_to_its_end_is_kept_beside_a_shared_one() {
     let mut run = run(pytest, "a:0-12@f b:3-5@f c:6-8", "a:3 b:3 c:3 d:3!", 1);
     run.reports[1].end = End::Exited;
     assert_eq!(letters(&run), "FUU");
-    assert_eq!(Judgement::new(&run, &mut HashSet::new()).tests[3].failure.as_ref().unwrap().guests, [0, 1]);
+    assert_eq!(Judgement::new(&run, &mut BTreeSet::new()).tests[3].failure.as_ref().unwrap().guests, [0, 1]);
+}
+
+#[test]
+fn guest_that_a_fixture_ran_to_its_end_is_kept_unless_the_failed_test_has_such_a_fixture() {
+    for (guests, expected) in [("a:0-2@f b:3-5 c:6-8", "UpF"), ("a:0-2@f b:3-5 c:6-8@f", "ppF")] {
+        let mut run = run(pytest, guests, "a:3 b:3 c:3!", 1);
+        run.reports[0].end = End::Exited;
+        assert_eq!(letters(&run), expected, "{guests}");
+    }
+}
+
+#[test]
+fn failure_that_the_command_hides_is_kept_and_never_counts_as_a_pass() {
+    let mut run = run(nextest, "a:0-2@1 b:0-2@1 c:0-2@1 b:3-5@2", "", 0);
+    run.reports[2].end = End::Failed;
+    let mut tally = Tally::new(KeepRecordings::Fail, true);
+    let judgement = Judgement::new(&run, &mut BTreeSet::new());
+    tally.add(run.reports, judgement, Some(RunId { number: 1, chaos_seed: None }));
+    tally.release_spares();
+    assert_eq!(Vec::from_iter(tally.guests().iter().map(|guest| guest.kept)), [false, true, true, true]);
+    let rates = tally.tests().into_iter().map(|test| format!("{} {}", test.test.unwrap(), test.failed));
+    assert_eq!(Vec::from_iter(rates), ["t b 1", "t a 0"]);
 }
 
 #[test]
 fn failure_offers_every_guest_that_was_running() {
     let judgement = Judgement::new(
         &run(pytest, "a:0-12@f b:3-5@f c:6-12@f d:9-11", "a:3 b:3 c:3 d:3!", 1),
-        &mut HashSet::new(),
+        &mut BTreeSet::new(),
     );
     assert_eq!(judgement.tests[3].failure.as_ref().unwrap().guests, [3, 2, 0]);
 }
@@ -186,7 +208,7 @@ fn guest_that_exits_with_0_before_a_timeout_is_compared_with_passing_runs() {
     for (number, code) in (1..).zip([0, 124, 0]) {
         let mut run = run(other, ":0-2", "", code);
         run.reports[0].end = End::Exited;
-        let judgement = Judgement::new(&run, &mut HashSet::new());
+        let judgement = Judgement::new(&run, &mut BTreeSet::new());
         tally.add(run.reports, judgement, Some(RunId { number, chaos_seed: None }));
     }
     assert!(tally.release_spares().is_empty());
@@ -202,7 +224,7 @@ fn series_keeps_the_failures_and_two_passes_of_their_guest() {
     for (number, mark) in (1..).zip(["", "!", "", "", "!"]) {
         let run = run(pytest, "a:0-2 b:3-8", &format!("a:3 b:3 c:3{mark}"), mark.len() as i32);
         ids.extend(run.reports.iter().map(|report| report.guest.id.unwrap()));
-        let judgement = Judgement::new(&run, &mut HashSet::new());
+        let judgement = Judgement::new(&run, &mut BTreeSet::new());
         deleted.extend(tally.add(run.reports, judgement, Some(RunId { number, chaos_seed: None })));
         assert_eq!(tally.missing_passes(), usize::from(number == 2));
     }
