@@ -116,7 +116,8 @@ pub struct RecordCommon {
     /// varies the instructions at which timer interrupts arrive, the turns of several CPUs, the CPU's speed and the
     /// timing of input. The default seed is that of --seed, or a random one. Each further run of --repeat uses the next seed.
     ///
-    /// A fixed QEMU shift is lowered by one in some runs, and shift=auto alternates with shift=3, at which it starts.
+    /// A fixed QEMU shift is lowered by one in some runs, and shift=auto alternates with shift=3, at which it starts. On a
+    /// Cortex-M, it also alternates with 4 and 5, which are closer to the speed of a real one.
     #[arg(long, value_name = "SEED", num_args = 0..=1, require_equals = true, help_heading = REPEAT)]
     pub chaos: Option<Option<u64>>,
     /// Do not vary the guest's timing, even with --repeat.

@@ -160,7 +160,12 @@ impl Recorder {
         let mut planned = tokio::task::spawn_blocking(planning).await??;
         if let Some(seed) = self.chaos_seed {
             planned.plan.chaos_seed = Some(seed);
-            chaos::vary_qemu_speed(&mut planned.plan, seed, planned.build.is_tapped);
+            chaos::vary_qemu_speed(
+                &mut planned.plan,
+                seed,
+                planned.build.capabilities(),
+                planned.build.is_tapped,
+            );
             if !planned.build.is_tapped {
                 planned
                     .plan

@@ -246,7 +246,7 @@ pub(super) async fn qemu(
         plan.live.push(HostArgument::Replace(at, format!("file:{{scratch}}/{CONSOLE_FILE}")));
     }
     if let Some(seed) = rerun.speed_seed() {
-        chaos::vary_qemu_speed(&mut plan, seed, build.is_tapped);
+        chaos::vary_qemu_speed(&mut plan, seed, build.capabilities(), build.is_tapped);
     }
     let snapshot_every = rerun.plan.snapshot_every.filter(|_| build.is_tapped).unwrap_or(0);
     let request = QemuRequest {

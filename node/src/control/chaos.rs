@@ -2,6 +2,7 @@
 //! machine schedules its own harts, interrupts and I/O, and the tap varies QEMU's interrupts and CPUs.
 
 use crate::control::input_script::Script;
+use heddle_qemu::capabilities::{Capabilities, Quirk};
 use heddle_qemu::command::Plan;
 
 /// The longest delay of an input is 2 to this power, in instructions.
@@ -39,18 +40,22 @@ pub fn vary_shift(shift: u32, seed: u64) -> u32 {
 
 /// Changes the speed of a QEMU guest. A guest that starts from a saved state keeps its speed, because the state's
 /// clock depends on it.
-pub fn vary_qemu_speed(plan: &mut Plan, seed: u64, is_tapped: bool) {
+pub fn vary_qemu_speed(plan: &mut Plan, seed: u64, qemu: Capabilities, is_tapped: bool) {
     if plan.start_state.is_none() {
-        plan.icount = vary_icount_options(&plan.icount, seed, is_tapped);
+        let is_microcontroller = qemu.on_board(&plan.machine).has(Quirk::CortexM);
+        plan.icount = vary_icount_options(&plan.icount, seed, is_tapped, is_microcontroller);
     }
 }
 
 /// With `has_jumps`, no shift is higher than the given or the initial one, because the tap's jumps of the clock may already halve the speed.
-fn vary_icount_options(options: &str, seed: u64, has_jumps: bool) -> String {
+/// A real microcontroller is far slower than `shift=auto`, at which its tasks often finish before a tick can interrupt them.
+fn vary_icount_options(options: &str, seed: u64, has_jumps: bool, is_microcontroller: bool) -> String {
     let vary = |option: &str| match option.strip_prefix("shift=").map(str::parse) {
         Some(Ok(shift)) if has_jumps => format!("shift={}", vary_shift(shift, seed).min(shift)),
         Some(Ok(shift)) => format!("shift={}", vary_shift(shift, seed)),
-        Some(Err(_)) if has_jumps => format!("shift={}", AUTO_SHIFTS[(seed % 2) as usize]),
+        Some(Err(_)) if has_jumps && !is_microcontroller => {
+            format!("shift={}", AUTO_SHIFTS[(seed % 2) as usize])
+        }
         Some(Err(_)) => format!("shift={}", AUTO_SHIFTS[(seed % AUTO_SHIFTS.len() as u64) as usize]),
         None => option.into(),
     };
@@ -65,16 +70,17 @@ mod tests {
 
     #[test]
     fn consecutive_seeds_cycle_through_the_speeds() {
-        let varied = |options| [0, 1, 2].map(|seed| vary_icount_options(options, seed, false));
+        let varied = |options| [0, 1, 2].map(|seed| vary_icount_options(options, seed, false, false));
         assert_eq!(
             varied("shift=10,sleep=on"),
             ["shift=10,sleep=on", "shift=10,sleep=on", "shift=9,sleep=on"]
         );
         assert_eq!(varied("shift=auto"), ["shift=auto", "shift=3", "shift=4"]);
-        assert_eq!(vary_icount_options("shift=auto", 3, true), "shift=3");
+        assert_eq!(vary_icount_options("shift=auto", 3, true, false), "shift=3");
+        assert_eq!(vary_icount_options("shift=auto", 3, true, true), "shift=5");
         assert_eq!(varied("shift=5"), ["shift=5", "shift=6", "shift=4"]);
         assert_eq!(
-            [0, 1, 2].map(|seed| vary_icount_options("shift=5", seed, true)),
+            [0, 1, 2].map(|seed| vary_icount_options("shift=5", seed, true, true)),
             ["shift=5", "shift=5", "shift=4"]
         );
     }

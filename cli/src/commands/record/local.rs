@@ -18,6 +18,7 @@ use heddle_node::control::console::{Console, GuestEnd, Watermarks};
 use heddle_node::delivery::Recorded;
 use heddle_node::files::symbol_files;
 use heddle_node::guest::{Conditions, Supervised, Supervisor, Typing};
+use heddle_node::qemu::record::Planned;
 use heddle_proto::RecordingId;
 use heddle_proto::run::{RunOptions, RunOutcome};
 use heddle_replay_engine::io::RecordControls;
@@ -126,7 +127,8 @@ impl LocalRun {
                 request.labels = labels;
                 request.planned.plan.chaos_seed = self.options.chaos_seed;
                 if let Some(seed) = self.options.chaos_seed {
-                    chaos::vary_qemu_speed(&mut request.planned.plan, seed, request.planned.build.is_tapped);
+                    let Planned { plan, build, .. } = &mut request.planned;
+                    chaos::vary_qemu_speed(plan, seed, build.capabilities(), build.is_tapped);
                 }
                 Prepared::Qemu(Box::new(request))
             }
