@@ -18,7 +18,6 @@ use crate::process::signals::Signals;
 use anyhow::{Context, Result, ensure};
 use heddle_link::private::private_dir;
 use heddle_link::tls::Credentials;
-use heddle_node::control::chaos;
 use heddle_node::control::console::{Console, GuestEnd, Watermarks};
 use heddle_node::delivery::change::{Action, Change};
 use heddle_node::delivery::{OutagePolicy, Recorded};
@@ -159,13 +158,7 @@ impl Recorder {
         };
         let mut planned = tokio::task::spawn_blocking(planning).await??;
         if let Some(seed) = self.chaos_seed {
-            planned.plan.chaos_seed = Some(seed);
-            chaos::vary_qemu_speed(
-                &mut planned.plan,
-                seed,
-                planned.build.capabilities(),
-                planned.build.is_tapped,
-            );
+            planned.add_chaos(seed);
             if !planned.build.is_tapped {
                 planned
                     .plan

@@ -18,7 +18,6 @@ use heddle_node::control::console::{Console, GuestEnd, Watermarks};
 use heddle_node::delivery::Recorded;
 use heddle_node::files::symbol_files;
 use heddle_node::guest::{Conditions, Supervised, Supervisor, Typing};
-use heddle_node::qemu::record::Planned;
 use heddle_proto::RecordingId;
 use heddle_proto::run::{RunOptions, RunOutcome};
 use heddle_replay_engine::io::RecordControls;
@@ -125,10 +124,8 @@ impl LocalRun {
                     qemu::request(command, self.outbox_dir.clone(), self.number == 0, self.format).await?;
                 request.name = name;
                 request.labels = labels;
-                request.planned.plan.chaos_seed = self.options.chaos_seed;
                 if let Some(seed) = self.options.chaos_seed {
-                    let Planned { plan, build, .. } = &mut request.planned;
-                    chaos::vary_qemu_speed(plan, seed, build.capabilities(), build.is_tapped);
+                    request.planned.add_chaos(seed);
                 }
                 Prepared::Qemu(Box::new(request))
             }

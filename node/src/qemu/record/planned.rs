@@ -1,5 +1,6 @@
 //! Checks a QEMU command line and the files that it names, before the guest runs or anything is stored.
 
+use crate::control::chaos;
 use crate::error::Unsupported;
 use crate::files::input_file;
 use crate::qemu::doctor::SEVERAL_CPUS;
@@ -41,6 +42,14 @@ pub struct Planned {
     pub locks: SourceLocks,
     /// The sockets on which a stand-in listens if the preparation of the recording takes long.
     pub early_sockets: EarlySockets,
+}
+
+impl Planned {
+    /// Turns on chaos scheduling, which also varies the guest's speed.
+    pub fn add_chaos(&mut self, seed: u64) {
+        self.plan.chaos_seed = Some(seed);
+        chaos::vary_qemu_speed(&mut self.plan, seed, self.build.capabilities(), self.build.is_tapped);
+    }
 }
 
 /// The error for a file, disk image or shared folder on the command line that does not exist.
