@@ -91,7 +91,7 @@ pub struct Report {
     pub test: Option<TestName>,
     /// The time since the Unix epoch at which the stand-in started.
     pub started: Duration,
-    /// The time at which the guest ended or was told to.
+    /// The time at which the guest ended, or received the signal that ends it.
     pub ended: Option<Duration>,
     pub end: End,
     /// The token that authorizes deleting the recording.

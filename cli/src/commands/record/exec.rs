@@ -224,7 +224,7 @@ impl Series<'_> {
         let has_recordings = run.reports.iter().any(|report| report.guest.id.is_some());
         // A signal after the end of the only run changes nothing.
         self.signal = arguments.repeat.and(self.runner.command.signal()).or(run.verdict.signal);
-        // The signal may have failed the tests, so their results say nothing about the rates.
+        // The signal may have failed the tests, so this run does not count towards the failure rates.
         let changes = self.tally.add(run.reports, judgement, id.filter(|_| self.signal.is_none()));
         self.runner.apply(changes).await?;
         self.is_cut_off |= has_recordings && !self.runner.is_reachable;

@@ -1,4 +1,4 @@
-//! Works out which tests each guest may have served, and what their results say about it. This module does no I/O.
+//! Determines which tests each guest may have served, and judges the guest by their results. This module does no I/O.
 //!
 //! A guest knows only the test that started it. If that test set up a shared fixture, the guest also serves later tests,
 //! which start no guest of their own. The order and the durations in the report, and the times at which the other guests
@@ -205,7 +205,7 @@ impl<'a> Guest<'a> {
         })
     }
 
-    /// Adds what the guests that started after this one show about it.
+    /// Sets `successor`, and `is_shared` if the next guest overlaps this one, from the guests that started later.
     fn learn_from(&mut self, later: &[Option<Guest>]) {
         let own = *self;
         let mut later =

@@ -211,7 +211,7 @@ impl TestResult {
         Ok(())
     }
 
-    /// Adds another entry for the same test. Nothing says to which entry a guest belongs.
+    /// Adds another entry for the same test. A guest may belong to either entry, so the worse result applies.
     fn merge(&mut self, other: TestResult, is_same_suite: bool) {
         self.duration = self.duration.max(other.duration);
         self.status = match (self.status.message(), other.status.message()) {

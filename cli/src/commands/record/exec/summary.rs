@@ -151,18 +151,9 @@ impl Summary<'_> {
             None => self.exit_code != 0 || view.guest.exit_code != Some(0),
         });
         let links = failed.filter_map(|GuestView { guest, .. }| {
-            Some(format!(
-                "
-{}: {}",
-                plain(&guest.recording),
-                links::end(guest.id?)?
-            ))
+            Some(format!("\n{}: {}", plain(&guest.recording), links::end(guest.id?)?))
         });
-        format!(
-            "{headline}
-{table}{}",
-            String::from_iter(links)
-        )
+        format!("{headline}\n{table}{}", String::from_iter(links))
     }
 
     /// Returns the lines about the runs and the tests that have failed.

@@ -250,7 +250,7 @@ impl TestView {
     }
 }
 
-/// Returns the role of each guest of a run. Each attempt at a test counts its guests anew.
+/// Returns the role of each guest of a run. The numbers restart with each attempt at a test.
 fn roles(reports: &[Report]) -> Vec<Role> {
     let mut counts = HashMap::new();
     let role = |report: &Report| {
