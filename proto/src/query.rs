@@ -8,6 +8,7 @@ pub mod profile;
 pub mod race;
 mod stitch;
 mod symbol_file;
+pub mod task_list;
 pub mod tasks;
 pub mod values;
 

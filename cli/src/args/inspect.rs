@@ -113,8 +113,14 @@ pub struct State {
     /// Name or id of the recording, or a file from `heddle export`, which is imported first.
     pub recording: String,
     /// Position to inspect, such as 400M, end-1M, 7.5s, main or 'text:Run /init'.
-    #[arg(long, value_name = "POSITION", long_help = position_help!("Position to inspect"))]
+    #[arg(long, value_name = "POSITION", default_value = "end", long_help = position_help!("Position to inspect"))]
     pub at: PositionArg,
+    /// List each task of Linux, FreeRTOS or Zephyr, with its backtrace and the call and the mutex in which it waits.
+    #[arg(long)]
+    pub tasks: bool,
+    /// Print these C expressions, such as 'len, dev->state, str(name)' (repeatable).
+    #[arg(long, value_name = "EXPRESSIONS", allow_hyphen_values = true)]
+    pub print: Vec<String>,
     /// Hart (CPU) to show, counting from 0. Defaults to the hart that is running at that position.
     #[arg(long, value_name = "N")]
     pub hart: Option<usize>,

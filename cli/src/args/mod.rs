@@ -309,7 +309,7 @@ pub enum Command {
     /// Replays the recording up to a position and prints the gdb command that connects to it. Breakpoints,
     /// watchpoints, reverse-stepi and reverse-continue work. Press Ctrl-C to end the session.
     Debug(Debug),
-    /// Show the backtrace, registers and memory at a position.
+    /// Show the backtrace, registers, memory, values or tasks at a position.
     ///
     /// For the built-in machine, also prints a hash of each component of the machine state.
     State(State),

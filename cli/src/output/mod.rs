@@ -12,6 +12,7 @@ pub(crate) mod replacement;
 pub mod source;
 pub mod table;
 pub(crate) mod units;
+pub mod values;
 
 pub use heddle_proto::finding::{escape_controls as plain, shell_quote as quoted};
 

@@ -114,6 +114,11 @@ pub fn find_cause(command: &str) -> String {
     )
 }
 
+/// Returns the line with the command that shows where the tasks of a failed run wait.
+pub fn explain_hang(failed: &str) -> String {
+    format!("if Linux or an RTOS hung: heddle state {} --tasks", output::quoted(failed))
+}
+
 /// Warns if `without_code` of the `passed` runs of a series ended without an exit code, and returns the exit code for that.
 /// Some guests always end with a reset. If other runs of the same guest have an exit code, though, a reset is suspect.
 pub fn check_endings(passed: usize, without_code: usize) -> u8 {

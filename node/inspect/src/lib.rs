@@ -41,6 +41,7 @@ pub mod stack;
 pub mod state;
 pub mod symbol_file;
 pub mod symbols;
+pub mod task_list;
 mod tasks;
 mod trap_cause;
 

@@ -8,6 +8,7 @@ mod backtrace;
 pub mod plan;
 mod returns;
 pub mod store;
+pub(crate) mod task_history;
 pub mod task_log;
 
 use crate::error::QueryError;
@@ -27,6 +28,7 @@ use returns::Interruptions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use store::Store;
+use task_history::TaskHistory;
 use task_log::TaskLog;
 
 /// The maximum number of open calls. Further calls get no result.
@@ -51,6 +53,8 @@ pub struct Probe {
     /// The log that gets the hits instead, if they are the switches between tasks.
     pub tasks: Option<TaskLog>,
     switch: Option<Switch>,
+    /// The history that gets the hits instead, if they are the events of tasks.
+    pub(crate) history: Option<TaskHistory>,
 }
 
 /// The parts of a hit's expressions that have been evaluated at the hit itself.
@@ -98,6 +102,7 @@ impl Probe {
             loads,
             tasks: None,
             switch: None,
+            history: None,
         })
     }
 
@@ -105,6 +110,12 @@ impl Probe {
     pub fn of_tasks(symbols: Arc<GuestSymbols>, log: TaskLog) -> Result<Probe> {
         let plan = Plan::empty(symbols).into();
         Ok(Probe { tasks: Some(log), ..Probe::new(plan, Window::ALL, Arc::default())? })
+    }
+
+    /// Creates a probe that passes its hits to the history of the tasks.
+    pub(crate) fn of_history(symbols: Arc<GuestSymbols>, history: TaskHistory) -> Result<Probe> {
+        let plan = Plan::empty(symbols).into();
+        Ok(Probe { history: Some(history), ..Probe::new(plan, Window::ALL, Arc::default())? })
     }
 
     /// Returns the guest's symbols.
@@ -130,6 +141,7 @@ impl Probe {
     /// Evaluates the expressions at a hit. Returns `None` if the hit is not wanted. [`Probe::add`] must follow.
     pub fn capture(&mut self, hit: &RawHit, guest: &mut dyn Guest) -> Option<Capture> {
         self.switch = self.tasks.as_mut().and_then(|tasks| tasks.observe(hit, guest));
+        self.history.iter_mut().for_each(|history| history.observe(hit, guest));
         let site = self.plan.site(hit)?.clone();
         let return_point = |guest: &mut dyn Guest| {
             (!hit.is_handler).then(|| ReturnPoint::of_call(guest, site.architecture))?
@@ -349,15 +361,7 @@ impl Probe {
     }
 
     fn detail(&self, value: &Expression, hit: &RawHit, guest: &mut dyn Guest) -> Option<String> {
-        // The lowest bit of a pointer to Thumb code is set.
-        let name_at = |address: u64| {
-            let function =
-                self.symbols().function_at(address).filter(|function| function.address | 1 == address | 1);
-            function.map(|function| function.name().into_owned())
-        };
-        value.detail(guest, |address| {
-            name_at(address.wrapping_add(hit.pc_shift)).or_else(|| name_at(address)).filter(|_| address != 0)
-        })
+        value.detail(guest, |address| self.symbols().function_starting_at(address, hit.pc_shift))
     }
 
     fn backtrace(&self, hit: &RawHit, architecture: Architecture, guest: &mut dyn Guest) -> HitValues {

@@ -1,12 +1,15 @@
 //! Reads the registers, the stack, some memory and the devices of a machine at a location in a recording.
 
+mod values;
 pub mod views;
+
+pub use values::Evaluated;
 
 use crate::cached::cached;
 use crate::execution::Execution;
 use crate::location::{Location, resolve_within};
 use crate::paused::{Internals, MemoryRequest, PausedMachine, Registers, check_hart};
-use crate::{backtrace, symbols, tasks};
+use crate::{backtrace, programs, symbols, tasks};
 use anyhow::Result;
 use heddle_link::boxed;
 use heddle_proto::query::tasks::Task;
@@ -14,12 +17,14 @@ use heddle_proto::query::{Frame, Hex};
 use serde::{Deserialize, Serialize};
 
 /// The optional parts of a state query.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct StateRequest {
     /// The hart whose registers and address space to read. The default is the running hart.
     pub hart: Option<usize>,
     /// The memory to read.
     pub memory: Option<MemoryRequest>,
+    /// Lists of expressions to evaluate, separated by commas.
+    pub print: Vec<String>,
 }
 
 /// The state of one CPU and its machine before an instruction.
@@ -43,6 +48,8 @@ pub struct State {
     pub backtrace: Vec<Frame>,
     /// The requested memory.
     pub memory: Option<MemoryDump>,
+    /// The values of the requested expressions.
+    pub evaluated: Evaluated,
     /// The guest's clock, if the emulator shows it.
     pub clock_ns: Option<i64>,
     /// The devices and the other CPUs, if the emulator shows them.
@@ -67,7 +74,7 @@ pub struct MemoryDump {
 pub async fn at(execution: &Execution, location: &Location, request: StateRequest) -> Result<State> {
     request.hart.map(|hart| check_hart(hart, execution.manifest.cpus() as usize)).transpose()?;
     let icount = resolve_within(execution, location).await?;
-    cached(execution, ("state", icount, request), replay_to(execution, icount, request)).await
+    cached(execution, ("state", icount, &request), replay_to(execution, icount, request.clone())).await
 }
 
 #[boxed]
@@ -75,10 +82,12 @@ async fn replay_to(execution: &Execution, icount: u64, request: StateRequest) ->
     let symbols = symbols::load(execution).await?;
     let cpus = execution.manifest.cpus();
     let shared = symbols.clone();
+    let print = request.print.clone();
     let read = move |machine: &mut dyn PausedMachine| {
         let running_cpu = machine.running_cpu();
         let cpu = machine.select(request.hart.map(|hart| hart as u32))?;
         let registers = machine.registers();
+        let evaluated = values::evaluate(machine, &shared, &request.print, None)?;
         let memory = request.memory.map(|range| {
             let bytes = machine.read(range, &shared.table)?;
             anyhow::Ok(MemoryDump { address: Hex(range.address), is_virtual: range.is_virtual, bytes })
@@ -96,12 +105,24 @@ async fn replay_to(execution: &Execution, icount: u64, request: StateRequest) ->
             task: tasks::running(machine, cpu, &shared),
             backtrace: vec![],
             memory,
+            evaluated: Evaluated::default(),
             clock_ns: machine.clock_ns(),
             internals: machine.internals(),
         };
-        Ok((state, inner))
+        Ok((state, inner, evaluated))
     };
-    let (mut state, inner) = execution.pause(icount, read).await?;
+    let (mut state, inner, mut evaluated) = execution.pause(icount, read).await?;
+    if evaluated.is_none() {
+        let loads = programs::loads(execution, &symbols).await?;
+        let symbols = symbols.clone();
+        let cpu = state.cpu;
+        let evaluate = move |machine: &mut dyn PausedMachine| {
+            machine.select(Some(cpu))?;
+            values::evaluate(machine, &symbols, &print, Some(&loads))
+        };
+        evaluated = execution.pause(icount, evaluate).await?;
+    }
+    state.evaluated = evaluated.unwrap_or_default();
     if let Some(inner) = inner {
         state.backtrace = backtrace::complete(execution, state.icount, state.cpu, inner, symbols).await;
     }

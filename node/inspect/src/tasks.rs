@@ -37,24 +37,9 @@ pub(crate) async fn follow(
         (Some(tasks), Some(switches)) => (tasks, switches),
         _ if *request == TaskRequest::default() => return Ok(None),
         (None, _) => bail!(QueryError::Invalid(ExpressionError::NoProcesses.to_string())),
-        (Some(_), None) => {
-            bail!(QueryError::Invalid("Heddle cannot follow the tasks of this kernel on this board".into()))
-        }
+        (Some(_), None) => bail!(cannot_follow()),
     };
-    let job = match switches {
-        Switches::Points(points) => job(Goal::Points(points), Window::ALL, symbols),
-        Switches::Writes(copies) => {
-            let filter = AccessFilter {
-                address: copies[0],
-                bytes: 1,
-                clips: true,
-                is_write: true,
-                is_physical: false,
-                value: None,
-            };
-            Job { copies, ..job(Goal::Accesses(filter), Window::ALL, symbols) }
-        }
-    };
+    let job = switches_job(switches, Window::ALL, symbols);
     let mut log = TaskLog::new(tasks, request.clone());
     let first = execution.first_icount();
     if first > 0 && bounds.from_icount <= first {
@@ -68,4 +53,27 @@ pub(crate) async fn follow(
         }
     }
     Ok(Some((job, log)))
+}
+
+/// Returns the job that stops at the switches within `window`.
+pub(crate) fn switches_job(switches: Switches, window: Window, symbols: &GuestSymbols) -> Job {
+    match switches {
+        Switches::Points(points) => job(Goal::Points(points), window, symbols),
+        Switches::Writes(copies) => {
+            let filter = AccessFilter {
+                address: copies[0],
+                bytes: 1,
+                clips: true,
+                is_write: true,
+                is_physical: false,
+                value: None,
+            };
+            Job { copies, ..job(Goal::Accesses(filter), window, symbols) }
+        }
+    }
+}
+
+/// Returns the error for a known kernel whose switches Heddle cannot observe.
+pub(crate) fn cannot_follow() -> QueryError {
+    QueryError::Invalid("Heddle cannot follow the tasks of this kernel on this board".into())
 }

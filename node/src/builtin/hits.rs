@@ -4,11 +4,11 @@ use super::shifts::Shifts;
 use heddle_inspect::probe::Probe;
 use heddle_observe::call_tree::Switch;
 use heddle_observe::code_pages::PAGE;
-use heddle_observe::hits::{HitLog, Kind, RawHit};
+use heddle_observe::hits::{HitLog, Kind, RawHit, number};
 use heddle_observe::job::Job;
 use heddle_observe::probe_messages::Arrival;
 use heddle_replay_engine::machine::observe::Interest;
-use heddle_replay_engine::machine::{Machine, MemoryView};
+use heddle_replay_engine::machine::{Machine, MemoryView, RAM_BASE};
 use heddle_symbols::{Architecture, Guest, NoGuest, Register, ReturnPoint};
 use std::sync::{Arc, mpsc};
 
@@ -25,6 +25,7 @@ pub(super) struct Hits {
 
 /// A hart, as a probe sees it.
 pub(super) struct Hart<'a> {
+    machine: &'a Machine,
     view: MemoryView<'a>,
     number: u8,
 }
@@ -47,7 +48,7 @@ pub(super) fn instruction_bytes(memory: &MemoryView, pc: u64) -> Option<u8> {
 
 impl Hart<'_> {
     pub(super) fn new(machine: &Machine, number: u8) -> Option<Hart<'_>> {
-        Some(Hart { view: machine.hart_view(number.into())?, number })
+        Some(Hart { machine, view: machine.hart_view(number.into())?, number })
     }
 }
 
@@ -141,6 +142,10 @@ impl Guest for Hart<'_> {
             Register::System("priv") => Some(hart.mode as u64),
             Register::System(_) => None,
         }
+    }
+
+    fn physical(&mut self, address: u64, bytes: u64) -> Option<u64> {
+        Some(number(self.machine.ram().slice(address.wrapping_sub(RAM_BASE), bytes as usize)?, false))
     }
 
     fn read(&mut self, address: u64, out: &mut [u8]) -> Option<()> {

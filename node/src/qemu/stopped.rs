@@ -53,6 +53,7 @@ pub(super) struct Stopped<'a> {
     pub registers: Vec<u64>,
     /// The pieces of virtual memory that have been asked for.
     pieces: HashMap<u64, Option<Vec<u8>>>,
+    physical_pieces: HashMap<u64, Option<Vec<u8>>>,
     system_registers: HashMap<&'static str, Option<u64>>,
 }
 
@@ -96,6 +97,7 @@ impl<'a> Stopped<'a> {
             register_bytes,
             registers: vec![],
             pieces: HashMap::new(),
+            physical_pieces: HashMap::new(),
             system_registers: HashMap::new(),
         }
     }
@@ -105,20 +107,21 @@ impl<'a> Stopped<'a> {
         sent.or_else(|| Some(number(&(self.ask)(Command::Register(register)).ok()?, false)))
     }
 
-    fn physical(&mut self, address: u64) -> Option<Vec<u8>> {
-        (self.ask)(Command::Read { address, is_virtual: false }).ok()
+    fn physical_piece(&mut self, address: u64) -> Option<&[u8]> {
+        let ask = || (self.ask)(Command::Read { address, is_virtual: false }).ok();
+        self.physical_pieces.entry(address).or_insert_with(ask).as_deref()
     }
 
     fn piece(&mut self, address: u64) -> Option<Vec<u8>> {
         if self.target.is_cortex_m {
-            return self.physical(address);
+            return self.physical_piece(address).map(Vec::from);
         }
         // QEMU would ignore the upper half of the address on a 32-bit CPU.
         (self.register_bytes != 4 || address >> 32 == 0).then_some(())?;
         match self.target.can_translate.then(|| (self.ask)(Command::Read { address, is_virtual: true })) {
             None | Some(Err(Reply::Untranslated)) => {
                 let physical = self.translate(address)?;
-                self.physical(physical)
+                self.physical_piece(physical).map(Vec::from)
             }
             Some(found) => found.ok(),
         }
@@ -136,7 +139,7 @@ impl<'a> Stopped<'a> {
         else {
             return Some(address);
         };
-        let read = &mut |entry, bytes| self.entry(entry, bytes);
+        let read = &mut |entry, bytes| self.physical(entry, bytes);
         table.translate(address, read).or_else(|| table.of_kernel(isolated?, read).translate(address, read))
     }
 
@@ -162,11 +165,6 @@ impl<'a> Stopped<'a> {
         };
         *self.system_registers.entry(name).or_insert(value)
     }
-
-    fn entry(&mut self, address: u64, bytes: u64) -> Option<u64> {
-        let offset = address as usize % PIECE_BYTES;
-        Some(number(self.physical(address - offset as u64)?.get(offset..offset + bytes as usize)?, false))
-    }
 }
 
 impl Guest for Stopped<'_> {
@@ -184,6 +182,14 @@ impl Guest for Stopped<'_> {
         let value = self.numbered(self.target.gdb_number(code, dwarf).filter(|_| is_shown)?)?;
         let is_upper_half = code == Arm && (64..96).contains(&dwarf) && dwarf % 2 == 1;
         Some(if is_upper_half { value >> 32 } else { value })
+    }
+
+    fn physical(&mut self, address: u64, bytes: u64) -> Option<u64> {
+        let offset = address as usize % PIECE_BYTES;
+        Some(number(
+            self.physical_piece(address - offset as u64)?.get(offset..offset + bytes as usize)?,
+            false,
+        ))
     }
 
     fn read(&mut self, address: u64, out: &mut [u8]) -> Option<()> {

@@ -55,6 +55,17 @@ pub struct HitValues {
     text: Option<String>,
 }
 
+/// A formatted value with the text of its expression.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamedValue {
+    /// The expression, or the name of an argument.
+    pub name: String,
+    /// The value.
+    pub text: String,
+    /// The function or the variable to which the value points, or the quoted text of a string of Rust.
+    pub detail: Option<String>,
+}
+
 /// The search whose last hit leads towards the code that has overwritten a return address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overwritten {
@@ -67,6 +78,16 @@ pub struct Overwritten {
 }
 
 impl HitValues {
+    /// Returns the values with their details.
+    pub fn named(&self) -> Vec<NamedValue> {
+        let named = |(name, text): &(String, String)| NamedValue {
+            name: name.clone(),
+            text: text.clone(),
+            detail: self.details.get(name).cloned(),
+        };
+        self.values.iter().map(named).collect()
+    }
+
     /// Stores the values in a hit.
     pub fn attach(self, hit: &mut Hit) {
         let whole = HitValues { text: hit.text.take(), ..self };

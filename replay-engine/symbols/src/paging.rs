@@ -1,6 +1,8 @@
 //! Walks the page tables of x86-64, aarch64 and RISC-V. A walk ignores permissions, and sets no bits.
 
 use crate::architecture::Architecture::{self, *};
+use crate::value::{Guest, Register};
+use heddle_observe::code_pages::is_user_address;
 use std::collections::HashSet;
 
 /// Returns the page table entry with this physical address and size.
@@ -23,6 +25,14 @@ pub struct PageTable {
     page_bits: u64,
     /// The number of bits of a virtual address that the table translates.
     address_bits: u64,
+}
+
+/// A Linux guest that shows the memory of a chosen process, whether or not that is running.
+pub struct InProcess<'a> {
+    /// The guest.
+    pub guest: &'a mut dyn Guest,
+    /// The page table of the process. Without one, only the kernel's memory is visible.
+    pub table: Option<PageTable>,
 }
 
 /// A range of virtual memory that is contiguous in physical memory too.
@@ -102,7 +112,40 @@ fn aarch64(is_upper: bool, register: &mut dyn FnMut(&'static str) -> Option<u64>
     }))
 }
 
+impl Guest for InProcess<'_> {
+    fn cpu(&self) -> u8 {
+        self.guest.cpu()
+    }
+
+    fn register(&mut self, _: Architecture, _: Register) -> Option<u64> {
+        None
+    }
+
+    fn read(&mut self, address: u64, out: &mut [u8]) -> Option<()> {
+        const PAGE_BYTES_MIN: u64 = 4096;
+        if !is_user_address(address) {
+            return self.guest.read(address, out);
+        }
+        let mut page = 0;
+        for (byte, at) in out.iter_mut().zip(address..) {
+            let offset = at % PAGE_BYTES_MIN;
+            if at == address || offset == 0 {
+                page = self
+                    .table?
+                    .translate(at - offset, &mut |entry, bytes| self.guest.physical(entry, bytes))?;
+            }
+            *byte = self.guest.physical(page + offset, 1)? as u8;
+        }
+        Some(())
+    }
+}
+
 impl PageTable {
+    /// Returns a table of the same format at another physical address.
+    pub(crate) fn with_root(self, root: u64) -> PageTable {
+        PageTable { root, ..self }
+    }
+
     /// Describes a table with pages of 4 KiB.
     pub(crate) fn new(architecture: Architecture, root: u64, levels: u64) -> PageTable {
         let table = PageTable { architecture, root, page_bits: 12, address_bits: 0 };

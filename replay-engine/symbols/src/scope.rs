@@ -103,6 +103,17 @@ impl<'a> Scope<'a> {
 
     /// Returns the scope before an instruction at which a source line starts.
     pub fn of_line(globals: &'a Globals<'a>, pc: u64, file: &str, line: u32) -> Scope<'a> {
+        Scope::in_function(globals, pc, file, line, false)
+    }
+
+    /// Returns the scope of a source line. Within the function's prologue, variables have not reached their places yet.
+    fn in_function(
+        globals: &'a Globals<'a>,
+        pc: u64,
+        file: &str,
+        line: u32,
+        is_in_prologue: bool,
+    ) -> Scope<'a> {
         let mut scope = Scope::at(globals, pc);
         let Some(Unit { point, blocks, line: own_line, .. }) = &mut scope.unit else { return scope };
         *blocks = own_blocks(blocks, file, line.into()).to_vec();
@@ -118,12 +129,40 @@ impl<'a> Scope<'a> {
             let is_unmoved = variable.is_parameter()
                 && (variable.needs_prologue(point) || is_widened(&variable.value_type(), point));
             let argument = arguments.iter().find(|(other, _)| is_unmoved && *other == name).cloned();
-            let located = || (name, Expression::variable(variable.value_type(), variable.location(point)));
+            let location = match is_in_prologue && variable.needs_prologue(point) {
+                true => fixed(Err(Missing::Unavailable)),
+                false => variable.location(point),
+            };
+            let located = || (name, Expression::variable(variable.value_type(), location));
             let is_later = own_line.as_ref().is_some_and(|line| variable.is_declared_after(line));
             scope.later.extend(is_later.then_some(scope.locals.len()));
             scope.locals.push(argument.unwrap_or_else(located));
         }
         scope
+    }
+
+    /// Returns the scope before any instruction.
+    pub fn of_instruction(globals: &'a Globals<'a>, pc: u64) -> Scope<'a> {
+        let symbols = globals.symbols;
+        let Some(function) = symbols.function_at(pc) else { return Scope::anywhere(globals) };
+        if function.address == pc {
+            return Scope::of_call(globals, pc);
+        }
+        let frame = symbols.frame(pc);
+        let Some((file, line)) = frame.file.zip(frame.line) else { return Scope::at(globals, pc) };
+        let mut is_in_prologue = false;
+        symbols.visit_statements(function.address..function.address + 1, |first| {
+            is_in_prologue |= first.addresses.contains(&pc);
+        });
+        Scope::in_function(globals, pc, &file, line, is_in_prologue)
+    }
+
+    /// Returns the names and values of a call's arguments.
+    pub(crate) fn arguments(self) -> Vec<(String, Expression)> {
+        let named = |(index, (name, value)): (usize, (String, Expression))| {
+            (if name.is_empty() { format!("arg{index}") } else { name }, value)
+        };
+        self.locals.into_iter().enumerate().map(named).collect()
     }
 
     /// Returns the instruction set of the code.

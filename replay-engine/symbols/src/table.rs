@@ -154,13 +154,26 @@ impl Symbols {
 
     /// Returns the name of the variable that contains `address`, as in `table+8`. This searches all symbols.
     pub fn variable_at(&self, address: u64) -> Option<String> {
-        let contains = |symbol: &&Symbol| (symbol.address..symbol.end()).contains(&address);
-        let variables = self.all.iter().filter(|symbol| symbol.kind == SymbolKind::Variable).filter(contains);
-        let variable = variables.min_by_key(|symbol| (symbol.is_size_estimated, symbol.bytes))?;
+        let variable = self.variable_containing(address)?;
         Some(match address - variable.address {
             0 => variable.name().into(),
             offset => format!("{}+{offset}", variable.name()),
         })
+    }
+
+    pub(crate) fn variable_containing(&self, address: u64) -> Option<&Symbol> {
+        let contains = |symbol: &&Symbol| (symbol.address..symbol.end()).contains(&address);
+        let variables = self.all.iter().filter(|symbol| symbol.kind == SymbolKind::Variable).filter(contains);
+        variables.min_by_key(|symbol| (symbol.is_size_estimated, symbol.bytes))
+    }
+
+    /// Names the function that starts at an address in a process whose running code has this shift.
+    pub fn function_starting_at(&self, address: u64, shift: u64) -> Option<String> {
+        // The lowest bit of a pointer to Thumb code is set.
+        let at =
+            |address: u64| self.function_at(address).filter(|function| function.address | 1 == address | 1);
+        let function = at(address.wrapping_add(shift)).or_else(|| at(address)).filter(|_| address != 0)?;
+        Some(function.name().into())
     }
 
     /// Returns the function that contains `pc`.

@@ -3,6 +3,7 @@
 use crate::architecture::Architecture;
 use crate::expression::Expression;
 use crate::memory_areas::{Area, MemoryAreas};
+use crate::types::Type;
 use crate::value::{Guest, Missing, Value, read_register};
 use heddle_proto::query::Hex;
 use heddle_proto::query::tasks::Task;
@@ -69,7 +70,12 @@ pub struct NextTask {
 impl Tasks {
     /// Returns the task that a CPU is running.
     pub fn running(&self, guest: &mut dyn Guest) -> Read<Task> {
-        self.read(self.current.integer(guest)? as u64, guest)
+        self.read(self.running_address(guest)?, guest)
+    }
+
+    /// Returns the address of the task that a CPU is running, or 0.
+    pub fn running_address(&self, guest: &mut dyn Guest) -> Read<u64> {
+        Ok(self.current.integer(guest)? as u64)
     }
 
     /// Describes an address in the running process of Linux 6.1 or later.
@@ -77,7 +83,7 @@ impl Tasks {
         let Kernel::Linux(Linux { areas: Some(areas), .. }) = &self.kernel else {
             return Err(Missing::Unavailable);
         };
-        areas.find(self.current.integer(guest)? as u64, address, guest)
+        areas.find(self.running_address(guest)?, address, guest)
     }
 
     /// Returns whether `wanted` is the process id or thread id of a task, its name or the name of its process.
@@ -136,11 +142,19 @@ impl Tasks {
         Ok(Some(NextTask { task, is_fresh: third? as u8 != 0 }))
     }
 
-    pub(crate) fn is_rtos(&self) -> bool {
+    /// Returns the structure of a task.
+    pub(crate) fn task_type(&self) -> Type {
+        let Type::Pointer { target, .. } = &self.current.ty else { return Type::Unknown };
+        (**target).clone()
+    }
+
+    /// Returns whether the kernel is FreeRTOS or Zephyr.
+    pub fn is_rtos(&self) -> bool {
         matches!(self.kernel, Kernel::Rtos(_))
     }
 
-    fn read(&self, address: u64, guest: &mut dyn Guest) -> Read<Task> {
+    /// Returns the task whose structure is at an address.
+    pub fn read(&self, address: u64, guest: &mut dyn Guest) -> Read<Task> {
         let mut task = Task::default();
         if address == 0 {
             return Ok(task);

@@ -107,6 +107,17 @@ impl Backtrace {
         self.has_any(&["do_coredump", "vfs_coredump", "force_sig_fault", "force_sig"])
     }
 
+    /// Continues the frames of a trap handler with those of the code that it has interrupted.
+    pub fn append_interrupted(&mut self, outer: Backtrace) {
+        let certain = self.frames.iter().take_while(|frame| !frame.guessed).count();
+        let kept = self.handler.unwrap_or(certain).min(certain);
+        self.frames.truncate(kept);
+        self.stack_pointers.truncate(kept);
+        self.frames.extend(outer.frames);
+        self.stack_pointers.extend(outer.stack_pointers);
+        self.handler = outer.handler.map(|frames| kept + frames);
+    }
+
     /// Returns the CPU's stack pointer.
     pub fn innermost_sp(&self) -> Option<u64> {
         *self.stack_pointers.first()?

@@ -18,6 +18,12 @@ pub trait Guest {
 
     /// Fills `out` with the bytes at a virtual address. Returns `None` if they are not all in RAM or ROM.
     fn read(&mut self, address: u64, out: &mut [u8]) -> Option<()>;
+
+    /// Reads an aligned number of up to 8 bytes at a physical address.
+    fn physical(&mut self, _address: u64, _bytes: u64) -> Option<u64> {
+        None
+    }
+
     /// Converts an address in the symbol table to one in the guest. Returns `None` if it belongs to a program that the
     /// current process has not loaded.
     fn loaded_address(&mut self, address: u64) -> Option<u64> {

@@ -374,7 +374,7 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "state",
-        effective: "--at --hart --memory --virtual --devices --qemu --symbols --trust-emulator",
+        effective: "--at --tasks --print --hart --memory --virtual --devices --qemu --symbols --trust-emulator",
         rules: &[],
     },
     Entry { commands: "dump", effective: "--at --to --hart --qemu --symbols", rules: &[] },

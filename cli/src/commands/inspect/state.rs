@@ -1,4 +1,6 @@
-//! `heddle state`: prints the backtrace, registers, memory and device state of a guest at one icount.
+//! `heddle state`: prints the backtrace, registers, memory, values, tasks and devices of a guest at one icount.
+
+mod tasks;
 
 use crate::args::{Format, MEMORY_RANGE_MAX, State};
 use crate::catalog::import::find_or_import;
@@ -8,21 +10,25 @@ use crate::exit::{OK, USAGE, coded};
 use crate::output;
 use crate::output::divergence::location;
 use crate::output::source::{Source, backtrace_lines};
+use crate::output::values::{ValuesView, values_text};
 use crate::work::local_replay;
 use anyhow::Result;
 use heddle_inspect::cached::cached;
-use heddle_inspect::location::resolve_within;
+use heddle_inspect::location::{Location, resolve_within};
 use heddle_inspect::paused::{HartSummary, Leaf, MemoryRequest, Register};
 use heddle_inspect::programs::{self, Viewpoint};
 use heddle_inspect::state::views::{MachineState, QemuState, View};
 use heddle_inspect::state::{self, MemoryDump, StateRequest};
-use heddle_inspect::{Execution, symbols};
+use heddle_inspect::{Execution, symbols, task_list};
 use heddle_node::control::Control;
+use heddle_proto::query::task_list::TaskList;
 use heddle_proto::query::tasks::Task;
+use heddle_proto::query::values::NamedValue;
 use heddle_proto::query::{Frame, MemoryBase, MemoryRef};
 use heddle_proto::verdict::on_hart;
 use serde::Serialize;
 use std::collections::BTreeMap;
+use tasks::TasksView;
 
 const BYTES_PER_LINE: usize = 16;
 const REGISTERS_PER_LINE: usize = 4;
@@ -35,6 +41,16 @@ struct StateView<'a, T> {
     state: &'a T,
     #[serde(flatten)]
     source: Source,
+    #[serde(flatten)]
+    values: ValuesView,
+    #[serde(flatten)]
+    tasks: Option<TasksView<'a>>,
+}
+
+/// The answers to `--print` and `--tasks`.
+struct Extras {
+    values: Vec<NamedValue>,
+    tasks: Option<TaskList>,
 }
 
 /// Replays up to `--at` and prints the machine's state there.
@@ -59,13 +75,29 @@ pub async fn run(cluster: &Cluster, command: State, format: Format) -> Result<u8
     for note in cached(&recording, "notes on the symbols", notes).await? {
         output::eprint_line(format_args!("heddle: note: {}", output::plain(&note)));
     }
-    let at = (&command.at).into();
-    let request = StateRequest { hart: command.hart, memory };
-    match state::at(&recording, &at, request).await?.into() {
-        View::Qemu(state) => print(name, &state, &state.backtrace, format, || qemu_text(name, &state)),
-        View::Builtin(state) => {
-            print(name, &state, &state.backtrace, format, || state_text(name, &state, command.show_devices))
+    let icount = resolve_within(&recording, &(&command.at).into()).await?;
+    let request = StateRequest { hart: command.hart, memory, print: command.print.clone() };
+    let mut state = state::at(&recording, &Location::Icount(icount), request).await?;
+    let tasks = if command.tasks { Some(task_list::at(&recording, icount).await?) } else { None };
+    for note in state.evaluated.notes.iter().chain(tasks.iter().flat_map(|list| &list.notes)) {
+        output::eprint_line(format_args!("heddle: note: {}", output::plain(note)));
+    }
+    let extras = Extras { values: std::mem::take(&mut state.evaluated.values), tasks };
+    if !matches!(format, Format::Json | Format::Yaml)
+        && (command.tasks || !command.print.is_empty())
+        && !command.show_devices
+    {
+        output::line(brief_text(name, &state, &extras).trim_end().into())?;
+        return Ok(OK);
+    }
+    let extras_text = extras.text(state.cpus > 1);
+    match state.into() {
+        View::Qemu(state) => {
+            print(name, &state, &state.backtrace, &extras, format, || qemu_text(name, &state))
         }
+        View::Builtin(state) => print(name, &state, &state.backtrace, &extras, format, || {
+            state_text(name, &state, command.show_devices) + &extras_text
+        }),
     }
 }
 
@@ -97,19 +129,47 @@ fn print(
     recording: &str,
     state: &impl Serialize,
     backtrace: &[Frame],
+    extras: &Extras,
     format: Format,
     text: impl FnOnce() -> String,
 ) -> Result<u8> {
     match format {
         Format::Json | Format::Yaml => {
-            output::value(
-                format,
-                &StateView { recording, state, source: Source::new(backtrace.first().cloned(), vec![]) },
-            )?;
+            let view = StateView {
+                recording,
+                state,
+                source: Source::new(backtrace.first().cloned(), vec![]),
+                values: ValuesView::new(&extras.values),
+                tasks: extras.tasks.as_ref().map(TasksView::new),
+            };
+            output::value(format, &view)?;
         }
         _ => output::line(text().trim_end().into())?,
     }
     Ok(OK)
+}
+
+impl Extras {
+    fn text(&self, has_several_cpus: bool) -> String {
+        let values = self.values.chunks(1).map(|value| format!("  {}\n", values_text(value)));
+        let title = if self.values.is_empty() { "" } else { "values\n" };
+        let tasks = self.tasks.as_ref().map(|list| tasks::text(list, has_several_cpus));
+        format!("{title}{}{}", String::from_iter(values), tasks.unwrap_or_default())
+    }
+}
+
+/// Formats a state without its registers, which would hide the values or the tasks.
+fn brief_text(name: &str, state: &state::State, extras: &Extras) -> String {
+    let has_several_cpus = state.cpus > 1;
+    format!(
+        "{name} at icount {}{}\n  pc {}\n{}{}{}",
+        output::grouped(state.icount),
+        on_hart(has_several_cpus.then_some(state.cpu)),
+        pc_text(state.registers.pc, &state.backtrace, &state.instruction),
+        task_text(state.task.as_ref()),
+        memory_text(state.memory.as_ref()),
+        extras.text(has_several_cpus),
+    )
 }
 
 fn qemu_text(name: &str, state: &QemuState) -> String {

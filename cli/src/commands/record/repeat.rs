@@ -328,6 +328,7 @@ fn print(summary: &Summary, format: Format) -> Result<()> {
                 bad.recording,
                 kept.join(" ")
             ))?;
+            output::line(series::explain_hang(&bad.recording))?;
             output::line(series::find_cause(next))
         }
     }

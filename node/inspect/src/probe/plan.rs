@@ -90,11 +90,7 @@ impl Plan {
         drafts
             .extend(matches!(goal, Goal::Calls(_)).then(|| Draft::new(None, Scope::anywhere(globals), None)));
         let printed = Vec::from_iter(request.print.iter().flatten().flat_map(|list| split_list(list)));
-        if printed.len() + request.conditions.len() > EXPRESSIONS_MAX {
-            return Err(QueryError::Invalid(format!(
-                "a query can have at most {EXPRESSIONS_MAX} expressions"
-            )));
-        }
+        check_count(printed.len() + request.conditions.len())?;
         let mut notes = vec![];
         let programs = &symbols.table.programs;
         let tasks = match request.process {
@@ -202,8 +198,23 @@ fn parse_everywhere<'a>(
         .take(own)
         .min_by_key(|one| one.as_ref().err().map(|error| matches!(error, ExpressionError::OtherArgument)));
     match best {
-        Some(Err(error @ ExpressionError::NoProcesses)) => Err(QueryError::Invalid(error.to_string())),
-        Some(Err(error)) => Err(QueryError::Invalid(format!("cannot evaluate `{text}`: {error}"))),
+        Some(Err(error)) => Err(invalid_expression(text, error)),
         _ => Ok(parsed.into_iter().map(Result::ok).collect()),
     }
+}
+
+/// Fails if a request has too many expressions.
+pub(crate) fn check_count(expressions: usize) -> Result<(), QueryError> {
+    if expressions > EXPRESSIONS_MAX {
+        return Err(QueryError::Invalid(format!("a query can have at most {EXPRESSIONS_MAX} expressions")));
+    }
+    Ok(())
+}
+
+/// Returns the error for an expression that cannot be parsed.
+pub(crate) fn invalid_expression(text: &str, error: &ExpressionError) -> QueryError {
+    QueryError::Invalid(match error {
+        ExpressionError::NoProcesses => error.to_string(),
+        _ => format!("cannot evaluate `{text}`: {error}"),
+    })
 }

@@ -5,6 +5,7 @@ use crate::dwarf::Entry;
 use crate::dwarf::names::{Ambiguous, Fit};
 use crate::elf_file::ElfFile;
 use crate::expression::{Expression, ExpressionError, Notes};
+use crate::object::Object;
 use crate::symbol::{Symbol, SymbolKind};
 use crate::table::Symbols;
 use crate::tasks::Tasks;
@@ -18,8 +19,8 @@ type Result = std::result::Result<Expression, ExpressionError>;
 
 /// The global names of a guest. Lookups are remembered, because one expression may be parsed in hundreds of scopes.
 pub struct Globals<'a> {
-    pub(super) symbols: &'a Symbols,
-    pub(super) architecture: Architecture,
+    pub(crate) symbols: &'a Symbols,
+    pub(crate) architecture: Architecture,
     known: RefCell<HashMap<String, Result>>,
     /// The names in the symbol table, by qualified name.
     raw_names: RefCell<HashMap<String, Option<Box<str>>>>,
@@ -51,6 +52,14 @@ impl<'a> Globals<'a> {
     /// Returns the notes on the expressions that have been parsed with these names.
     pub fn notes(&self) -> &Notes {
         &self.notes
+    }
+
+    /// Returns the variable with exactly this name, or with a suffix from link-time optimization.
+    pub(crate) fn object(&self, name: &str) -> Option<Object> {
+        let is_named = |symbol: &&Symbol| {
+            symbol.kind == SymbolKind::Variable && symbol.raw_name.split('.').next() == Some(name)
+        };
+        self.symbols.all().iter().find(is_named).map(|symbol| self.type_of(symbol).at(symbol.address))
     }
 
     pub(super) fn value(&self, name: &str) -> Result {
@@ -88,7 +97,7 @@ impl<'a> Globals<'a> {
         })
     }
 
-    pub(super) fn find_type(&self, namespace: Namespace, name: &str) -> Option<Type> {
+    pub(crate) fn find_type(&self, namespace: Namespace, name: &str) -> Option<Type> {
         let in_file = |file: &ElfFile| Some(file.entries.find(namespace, name, Fit::End).ok()??.to_type());
         let in_files = || self.symbols.files().find_map(in_file);
         self.symbols.btf().and_then(|btf| btf.find_type(namespace, name)).or_else(in_files)
@@ -169,7 +178,7 @@ impl<'a> Globals<'a> {
         found
     }
 
-    fn type_of(&self, symbol: &Symbol) -> Type {
+    pub(crate) fn type_of(&self, symbol: &Symbol) -> Type {
         let described = match symbol.kind {
             SymbolKind::Function => Some(Type::Function),
             SymbolKind::Variable => {

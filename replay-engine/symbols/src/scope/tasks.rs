@@ -23,7 +23,7 @@ impl Globals<'_> {
             .ok_or(ExpressionError::NoProcesses)
     }
 
-    pub(super) fn has_rtos(&self) -> bool {
+    pub(crate) fn has_rtos(&self) -> bool {
         self.tasks().is_ok_and(|tasks| tasks.is_rtos())
     }
 

@@ -4,6 +4,7 @@ use crate::args::Format;
 use crate::catalog::recordings::Recording;
 use crate::output::divergence::debug_command;
 use crate::output::source::backtrace_lines;
+use crate::output::values::{ValuesView, values_text};
 use crate::output::{self, counted, grouped, plain};
 use anyhow::Result;
 use heddle_proto::RecordingId;
@@ -13,7 +14,6 @@ use heddle_proto::query::{Frame, Hex, Hit, HitKind};
 use heddle_proto::question::Match;
 use serde::Serialize;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 
 /// One line of the JSON output. A key is null if it is unknown or does not apply.
 #[derive(Serialize)]
@@ -51,13 +51,8 @@ pub(super) struct HitView<'a> {
     caller: Option<&'a Frame>,
     /// The frame of a trap's handler.
     handler: Option<&'a Frame>,
-    /// The value of each expression, argument or variable. A decimal number below 2^53 or a boolean has its JSON type, and a
-    /// string has no quotes. Any other value is its printed text.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    values: BTreeMap<&'a str, Value>,
-    /// For the keys of `values` that have one, the function to which the value points, or the text of a Rust `&str`.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    details: BTreeMap<&'a str, Value>,
+    #[serde(flatten)]
+    values: ValuesView,
     /// The frames of the stack with `--backtrace`, innermost first.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     backtrace: &'a [Frame],
@@ -154,8 +149,7 @@ pub(super) fn view<'a>(hit: &'a Hit, id: RecordingId, recording: &'a str) -> Hit
         text: hit.text.as_deref(),
         caller: related.filter(|_| hit.kind == HitKind::Call),
         handler: related.filter(|_| hit.kind != HitKind::Call),
-        values: BTreeMap::new(),
-        details: BTreeMap::new(),
+        values: ValuesView::default(),
         backtrace: &[],
         find_writer: None,
         next: debug_command(id, hit.icount),
@@ -169,25 +163,10 @@ impl<'a> HitView<'a> {
         HitView {
             kind: kind.map_or(self.kind, Value::from),
             text: values.syscall.as_deref().or(self.text),
-            values: values.values.iter().map(|(name, text)| (name.as_str(), json_value(text))).collect(),
-            details: values.details.iter().map(|(name, text)| (name.as_str(), json_value(text))).collect(),
+            values: ValuesView::new(&values.named()),
             backtrace: &values.backtrace,
             ..self
         }
-    }
-}
-
-fn json_value(text: &str) -> Value {
-    let unquoted = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
-    match serde_json::from_str(text) {
-        Ok(Value::Number(number))
-            if number.as_f64().is_some_and(|number| number.abs() < (1u64 << 53) as f64) =>
-        {
-            // serde_json may be off by one in the last place of a fraction.
-            text.parse::<f64>().ok().filter(|_| number.is_f64()).map_or(Value::Number(number), Value::from)
-        }
-        Ok(plain @ (Value::String(_) | Value::Bool(_))) => plain,
-        _ => unquoted.unwrap_or(text).into(),
     }
 }
 
@@ -198,12 +177,7 @@ fn text_with_values(hit: &Hit, values: &HitValues, is_line: bool) -> String {
         (None, Some(at)) if is_line => format!("cpu {cpu} reaches {}", place(at)),
         _ => text(hit),
     };
-    let item = |(name, value): &(String, String)| match values.details.get(name) {
-        Some(detail) => format!("{name} = {value} <{detail}>"),
-        None => format!("{name} = {value}"),
-    };
-    let list = Vec::from_iter(values.values.iter().map(item));
-    if list.is_empty() { event } else { format!("{event}  {}", plain(&list.join(", "))) }
+    if values.values.is_empty() { event } else { format!("{event}  {}", values_text(&values.named())) }
 }
 
 fn place(frame: &Frame) -> String {

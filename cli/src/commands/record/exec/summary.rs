@@ -212,6 +212,7 @@ impl Summary<'_> {
                 let next = next.as_deref().map(series::find_cause).unwrap_or_default();
                 let link = links::after("\n   ", links::end(*id).as_deref());
                 lines.push(format!("   {}{next}{link}", owner.unwrap_or_default()));
+                lines.push(format!("   {}", series::explain_hang(&id.short())));
             }
         }
         // Any of them may have caused a failure that no test explains.

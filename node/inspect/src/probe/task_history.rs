@@ -1,0 +1,111 @@
+//! Remembers where each task last gave up its CPU, and its latest calls that may block.
+
+use heddle_observe::hits::{Kind, RawHit};
+use heddle_symbols::{Call, Guest, Missing, ReturnPoint, Scheduler, TaskEvent};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The past of all tasks up to one icount. Its size depends on the number of tasks, and not on that of their switches.
+#[derive(Clone)]
+pub(crate) struct TaskHistory {
+    scheduler: Arc<Scheduler>,
+    before: u64,
+    /// The tasks by their addresses.
+    pub lives: BTreeMap<u64, Life>,
+    /// The task that an RTOS last chose for each CPU, and the icount from which it runs.
+    turns: BTreeMap<u32, (u64, u64)>,
+    /// The first stop on each CPU of an RTOS. Only the machine at that moment shows which task stops.
+    pub first_stops: Vec<Stop>,
+    /// Whether a switch could not be read.
+    pub lacks_stops: bool,
+    /// Whether another event could not be read.
+    pub lacks_calls: bool,
+}
+
+/// The past of the task at one address.
+#[derive(Clone, Default)]
+pub(crate) struct Life {
+    /// The icount at which an RTOS has created the task.
+    pub created: u64,
+    /// Whether the task has ended. On Linux, another that has not run yet may have its address.
+    pub has_ended: bool,
+    pub stop: Option<Stop>,
+    /// The latest call for each return point, with its icount.
+    pub calls: BTreeMap<ReturnPoint, (u64, Call)>,
+}
+
+/// A moment at which a CPU still shows the stack and the memory of a task that is giving it up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Stop {
+    pub icount: u64,
+    pub cpu: u32,
+    /// In an RTOS, the icount from which the task has had the CPU.
+    pub since: u64,
+}
+
+impl TaskHistory {
+    /// Creates a history that ignores the instructions from icount `before` on.
+    pub fn new(scheduler: Arc<Scheduler>, before: u64) -> TaskHistory {
+        TaskHistory {
+            scheduler,
+            before,
+            lives: BTreeMap::new(),
+            turns: BTreeMap::new(),
+            first_stops: vec![],
+            lacks_stops: false,
+            lacks_calls: false,
+        }
+    }
+
+    /// Returns a stop for the task that a CPU runs at `icount`, which must follow all of the CPU's other stops.
+    pub fn stop_at(&self, icount: u64, cpu: u32) -> Stop {
+        Stop { icount, cpu, since: self.turns.get(&cpu).map_or(0, |(_, since)| *since) }
+    }
+
+    /// Examines the guest at one of [`Scheduler::points`], or after an RTOS has written its running task.
+    pub(super) fn observe(&mut self, hit: &RawHit, guest: &mut dyn Guest) {
+        let stop = self.stop_at(hit.icount, hit.cpu.into());
+        match hit.kind {
+            _ if hit.icount >= self.before => {}
+            Kind::Write => self.lacks_stops |= self.add_switch(stop, guest).is_err(),
+            Kind::Point => match self.scheduler.event(hit.pc, guest) {
+                Ok(None) => {}
+                Ok(Some((task, event))) => self.add_event(task, event, stop),
+                Err(_) if self.scheduler.is_entry(hit.pc) => self.lacks_stops = true,
+                Err(_) => self.lacks_calls = true,
+            },
+            _ => {}
+        }
+    }
+
+    fn add_switch(&mut self, stop: Stop, guest: &mut dyn Guest) -> Result<(), Missing> {
+        let next = self.scheduler.tasks.running_address(guest)?;
+        match self.turns.get(&stop.cpu) {
+            Some((previous, _)) if *previous == next => {}
+            Some((previous, _)) => self.lives.entry(*previous).or_default().stop = Some(stop),
+            None => self.first_stops.push(stop),
+        }
+        if self.turns.get(&stop.cpu).is_none_or(|(previous, _)| *previous != next) {
+            self.turns.insert(stop.cpu, (next, stop.icount + 1));
+        }
+        Ok(())
+    }
+
+    fn add_event(&mut self, task: u64, event: TaskEvent, stop: Stop) {
+        let life = self.lives.entry(task).or_default();
+        match event {
+            TaskEvent::Created => *life = Life { created: stop.icount, ..Life::default() },
+            TaskEvent::Deleted => life.has_ended = true,
+            TaskEvent::Exited => *life = Life { has_ended: true, stop: Some(stop), ..Life::default() },
+            TaskEvent::Scheduled => {
+                life.has_ended = false;
+                life.stop = Some(stop);
+            }
+            TaskEvent::Called(call) => {
+                // Frame pointers give no exact stack pointers on Linux, whose interrupts make no such calls anyway.
+                let sp = if self.scheduler.tasks.is_rtos() { call.return_point.sp } else { 0 };
+                life.calls.insert(ReturnPoint { sp, ..call.return_point }, (stop.icount, call));
+            }
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! The tasks of a 64-bit Linux, the sleeping locks of its kernel, and the mutexes of glibc.
+
+use super::names::PTHREAD_MUTEX;
+use super::{Call, Kernel, Listing, Mutex, Role, Waiter};
+use crate::architecture::Architecture;
+use crate::object::Object;
+use crate::paging::{PageTable, Translation};
+use crate::scope::Globals;
+use crate::tasks::Read;
+use crate::types::{Namespace, Type};
+use crate::value::{Guest, Missing, Register, Value};
+use heddle_proto::query::task_list::TaskState;
+
+/// The functions that wait for the lock in their first argument, each with the lock's structure.
+const LOCKING: [(&str, &str); 9] = [
+    ("__mutex_lock_interruptible_slowpath", "mutex"),
+    ("__mutex_lock_killable_slowpath", "mutex"),
+    ("__mutex_lock_slowpath", "mutex"),
+    ("mutex_lock_interruptible_nested", "mutex"),
+    ("mutex_lock_killable_nested", "mutex"),
+    ("mutex_lock_nested", "mutex"),
+    ("rt_mutex_lock", "rt_mutex"),
+    ("rwsem_down_read_slowpath", "rw_semaphore"),
+    ("rwsem_down_write_slowpath", "rw_semaphore"),
+];
+const BLOCKING: [&str; 11] = [
+    "__down",
+    "__down_interruptible",
+    "__down_killable",
+    "__down_timeout",
+    "msleep",
+    "msleep_interruptible",
+    "wait_for_completion",
+    "wait_for_completion_interruptible",
+    "wait_for_completion_interruptible_timeout",
+    "wait_for_completion_killable",
+    "wait_for_completion_timeout",
+];
+/// The maximum number of a task's ancestors.
+const GENERATIONS_MAX: usize = 4096;
+/// The flags in the `owner` of a lock. In a read-write semaphore, the lowest means that readers hold it.
+const OWNER_FLAGS: u64 = 7;
+const READER_OWNED: u64 = 1;
+/// The operations of `futex`, and the bits of a lock word that hold a thread id.
+const FUTEX_OPERATION: u64 = 0x7f;
+const FUTEX_WAIT: u64 = 0;
+const FUTEX_WAIT_BITSET: u64 = 9;
+const FUTEX_LOCK_PI: [u64; 2] = [6, 13];
+const FUTEX_PRIVATE: u64 = 0x80;
+const FUTEX_TID: u64 = 0x3fff_ffff;
+/// The lock word of a plain mutex that has waiters.
+const CONTENDED: u64 = 2;
+
+pub(super) struct Linux {
+    architecture: Architecture,
+    task: Type,
+    /// The `exit_state` of the task at address 0.
+    exit_state: Read<Object>,
+    locks: Vec<Type>,
+}
+
+impl Linux {
+    pub fn new(globals: &Globals, task: Type) -> Linux {
+        Linux {
+            architecture: globals.architecture,
+            exit_state: task.at(0).field("exit_state"),
+            task,
+            locks: LOCKING.iter().filter_map(|(_, tag)| globals.find_type(Namespace::Tag, tag)).collect(),
+        }
+    }
+
+    /// Returns `init_task`, which is its own parent. Many kernels do not have its symbol.
+    fn first_task(&self, mut task: u64, guest: &mut dyn Guest) -> Read<u64> {
+        for _ in 0..GENERATIONS_MAX {
+            match self.task.at(task).number("real_parent", guest)? {
+                parent if parent == task => return Ok(task),
+                parent => task = parent,
+            }
+        }
+        Err(Missing::Unavailable)
+    }
+
+    /// Returns the tasks that are linked through their field `link` to `head`.
+    fn linked(
+        &self,
+        head: Read<Object>,
+        link: &str,
+        listing: &mut Listing,
+        guest: &mut dyn Guest,
+    ) -> Vec<u64> {
+        let (Ok(head), Ok(link)) = (head, self.task.at(0).field(link)) else {
+            listing.is_complete = false;
+            return vec![];
+        };
+        let first = head.number("next", guest);
+        let nodes = listing.walk(first, head.address, |at| head.ty.at(at).number("next", guest));
+        nodes.into_iter().map(|node| node.wrapping_sub(link.address)).collect()
+    }
+
+    fn kernel_lock(&self, call: &Call, guest: &mut dyn Guest) -> Option<Mutex> {
+        let (_, tag) = LOCKING.into_iter().find(|(function, _)| *function == &*call.function)?;
+        let lock = self.locks.iter().find(|lock| lock.tag() == Some(tag))?.at(call.number(0, guest)?);
+        let owner = lock.field("owner").or_else(|_| lock.field("rtmutex.owner")).ok()?;
+        let owner = Value::Memory(owner.address).unsigned(8, guest).ok()? as u64;
+        let is_shared = tag == "rw_semaphore" && owner & READER_OWNED != 0;
+        let holder = Some(owner & !OWNER_FLAGS).filter(|holder| *holder != 0 && !is_shared)?;
+        Some(Mutex { address: lock.address, tag, holder: Some(holder) })
+    }
+
+    /// Reads the mutex for which a call of `futex` waits. Its first fields are the lock word, a count, the holder's
+    /// thread id and the number of users, and are part of glibc's ABI.
+    fn pthread_mutex(&self, call: &Call, waiter: &Waiter, guest: &mut dyn Guest) -> Option<Mutex> {
+        let [address, flags, expected] = [0, 1, 2].map(|index| call.number(index, guest));
+        let (address, flags) = address.zip(flags)?;
+        let operation = flags & FUTEX_OPERATION;
+        let [word, _, owner, users] = [0, 4, 8, 12].map(|offset| {
+            Value::Memory(address).skip(offset).unsigned(4, guest).map_or(0, |word| word as u64)
+        });
+        let inherits_priority = FUTEX_LOCK_PI.contains(&operation);
+        let tid = if inherits_priority { word & FUTEX_TID } else { owner };
+        (tid != 0 && (inherits_priority || [FUTEX_WAIT, FUTEX_WAIT_BITSET].contains(&operation)))
+            .then_some(())?;
+        let holder = self.find_thread(tid, flags & FUTEX_PRIVATE != 0, waiter, guest);
+        let is_certain = inherits_priority
+            || waiter.is_in(|function| function.contains("pthread_mutex_") && function.contains("lock"))
+            || waiter.names.has_type(address, PTHREAD_MUTEX);
+        // Without symbols, all fields must fit. The word of a robust mutex repeats the thread id.
+        let is_locked =
+            (word == CONTENDED && expected == Some(word)) || (word >> 31 == 1 && word & FUTEX_TID == tid);
+        let fits = operation == FUTEX_WAIT && is_locked && users > 0 && holder.is_some();
+        (is_certain || fits).then_some(Mutex { address, tag: PTHREAD_MUTEX, holder })
+    }
+
+    /// Finds the thread that has an id in the waiter's PID namespace.
+    fn find_thread(&self, tid: u64, is_own: bool, waiter: &Waiter, guest: &mut dyn Guest) -> Option<u64> {
+        let mut identify = |task: u64| -> Read<[u64; 3]> {
+            let task = self.task.at(task);
+            let process = task.number("tgid", guest)?;
+            let Ok(pid) = task.follow("thread_pid", guest) else {
+                return Ok([process, 0, task.number("pid", guest)?]);
+            };
+            let id = pid.field("numbers")?.element(pid.number("level", guest)?)?;
+            Ok([process, id.number("ns", guest)?, id.number("nr", guest)?])
+        };
+        let [own_process, own_namespace, _] = identify(waiter.task).ok()?;
+        waiter.all.iter().copied().find(|task| {
+            identify(*task).is_ok_and(|[process, namespace, id]| {
+                id == tid && namespace == own_namespace && (!is_own || process == own_process)
+            })
+        })
+    }
+}
+
+impl Kernel for Linux {
+    fn role(&self, function: &str) -> Option<Role> {
+        // `__switch_to` would be too late: it runs with the next task's page table and, on x86, its stack.
+        if function == "__schedule" {
+            return Some(Role::Schedules);
+        }
+        (BLOCKING.contains(&function) || LOCKING.iter().any(|(name, _)| *name == function))
+            .then_some(Role::Waits)
+    }
+
+    fn list(&self, running: u64, guest: &mut dyn Guest) -> Option<Listing> {
+        let first = self.first_task(running, guest).ok()?;
+        let mut listing = Listing::new();
+        listing.tasks.push(first);
+        for process in self.linked(self.task.at(first).field("tasks"), "tasks", &mut listing, guest) {
+            let head =
+                self.task.at(process).follow("signal", guest).and_then(|signal| signal.field("thread_head"));
+            let threads = self.linked(head, "thread_node", &mut listing, guest);
+            listing.tasks.push(process);
+            listing.tasks.extend(threads);
+        }
+        Some(listing)
+    }
+
+    fn state(&self, task: u64, guest: &mut dyn Guest) -> Read<TaskState> {
+        Ok(match self.task.at(task).number("__state|state", guest)? {
+            _ if self.is_exiting(task, guest)? => TaskState::Exited,
+            0 => TaskState::Ready,
+            _ => TaskState::Waiting,
+        })
+    }
+
+    fn mutex(&self, waiter: &Waiter, guest: &mut dyn Guest) -> Option<Mutex> {
+        match waiter.call? {
+            call if !call.is_syscall => self.kernel_lock(call, guest),
+            call if &*call.function == "futex" => self.pthread_mutex(call, waiter, guest),
+            _ => None,
+        }
+    }
+
+    fn is_exiting(&self, task: u64, guest: &mut dyn Guest) -> Read<bool> {
+        let Object { ty, address } = self.exit_state.as_ref().map_err(|missing| *missing)?;
+        Ok(ty.at(task.wrapping_add(*address)).read(guest)? != 0)
+    }
+
+    fn page_table(&self, task: u64, guest: &mut dyn Guest) -> Option<PageTable> {
+        let memory = self.task.at(task).follow("mm", guest).ok().filter(|memory| memory.address != 0)?;
+        let root = memory.number("pgd", guest).ok()?;
+        let architecture = self.architecture;
+        let mut table = |is_upper| {
+            let register = &mut |name| guest.register(architecture, Register::System(name));
+            let Translation::Table(table) = Translation::of_cpu(architecture, is_upper, register)? else {
+                return None;
+            };
+            Some(table)
+        };
+        let kernel = table(true)?;
+        let user = table(false)?;
+        let read = &mut |address, bytes| guest.physical(address, bytes);
+        Some(user.with_root(kernel.of_kernel(root, read).translate(root, read)?))
+    }
+}
