@@ -38,7 +38,7 @@ pub struct Frame {
     pub file: Option<String>,
     /// The line in the source file.
     pub line: Option<u32>,
-    /// The Linux module that contains the function. In a hit's backtrace, also the file of a process's unnamed code.
+    /// The Linux module that contains the function. In the backtrace of a hit or a task, also the file of a process's unnamed code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub module: Option<String>,
     /// Whether the function was inlined into its caller.

@@ -80,10 +80,15 @@ impl Tasks {
 
     /// Describes an address in the running process of Linux 6.1 or later.
     pub fn area(&self, address: u64, guest: &mut dyn Guest) -> Read<Area> {
+        self.area_in(self.running_address(guest)?, address, guest)
+    }
+
+    /// Like [`Tasks::area`], for the process of any task.
+    pub fn area_in(&self, task: u64, address: u64, guest: &mut dyn Guest) -> Read<Area> {
         let Kernel::Linux(Linux { areas: Some(areas), .. }) = &self.kernel else {
             return Err(Missing::Unavailable);
         };
-        areas.find(self.running_address(guest)?, address, guest)
+        areas.find(task, address, guest)
     }
 
     /// Returns whether `wanted` is the process id or thread id of a task, its name or the name of its process.

@@ -18,7 +18,7 @@ use gimli::{CfaRule, RegisterRule};
 use heddle_observe::code_pages::PAGE;
 use heddle_proto::query::{Frame, Hex};
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 /// The maximum number of frames to unwind. A backtrace omits the outer frames of a deeper stack.
 const FRAMES_MAX: usize = 64;
@@ -116,6 +116,13 @@ impl Backtrace {
         self.frames.extend(outer.frames);
         self.stack_pointers.extend(outer.stack_pointers);
         self.handler = outer.handler.map(|frames| kept + frames);
+    }
+
+    /// Returns the range that contains a frame's stack pointer. Without unwind tables, its exact value is not known.
+    pub fn stack_of_frame(&self, index: usize) -> Option<RangeInclusive<u64>> {
+        let lowest = (*self.stack_pointers.get(index)?)?;
+        let outer = self.stack_pointers[index..].iter().flatten().find(|sp| **sp > lowest);
+        Some(lowest..=outer.copied().unwrap_or(u64::MAX))
     }
 
     /// Returns the CPU's stack pointer.
@@ -250,7 +257,15 @@ impl Symbols {
                 function.map_or(may_be_program && !has_program, |function| function.module.is_some());
             has_program |= self.programs.at(address).is_some();
             if step.is_none() && (!has_unwound || lacks_tables) {
-                unwinder.scan(&cpu, &mut found);
+                unwinder.scan(&cpu, u64::MAX, &mut found);
+            }
+            // A library without frame pointers leaves that of its caller, whose record leads past the caller itself.
+            if let Some(Step::Caller(caller)) = &step
+                && cpu.architecture == Architecture::X86_64
+                && function.is_none()
+                && lacks_tables
+            {
+                unwinder.scan(&cpu, caller.sp().unwrap_or(0).saturating_sub(8), &mut found);
             }
             is_innermost = matches!(step, Some(Step::Interrupted(_)));
             let Some(Step::Caller(caller) | Step::Interrupted(caller)) = step else {
@@ -496,13 +511,13 @@ impl Unwinder<'_> {
         }
     }
 
-    /// Adds a guessed frame for each return address on the stack.
-    fn scan(&mut self, cpu: &Cpu, found: &mut Backtrace) {
+    /// Adds a guessed frame for each return address on the stack below `end`.
+    fn scan(&mut self, cpu: &Cpu, end: u64, found: &mut Backtrace) {
         let Some(sp) = cpu.sp() else { return };
         let word_bytes = self.architecture.word_bytes();
         let limit = found.frames.len() + GUESSED_FRAMES_MAX;
         for at in (0..SCANNED_WORDS_MAX).map(|index| sp.wrapping_add(index * word_bytes)) {
-            let Some(word) = self.word(at).filter(|_| found.frames.len() < limit) else { break };
+            let Some(word) = self.word(at).filter(|_| at < end && found.frames.len() < limit) else { break };
             if let Some(pc) = self.return_address(word).filter(|pc| *pc != cpu.pc) {
                 let address = self.locate(pc - 1);
                 let frames = self.symbols.frames(address);

@@ -19,6 +19,7 @@ mod tasks;
 mod turns;
 mod unseen_writes;
 mod values;
+mod waits;
 
 use crate::queries::number;
 use heddle_symbols::Architecture;

@@ -102,7 +102,7 @@ impl TaskHistory {
                 life.stop = Some(stop);
             }
             TaskEvent::Called(call) => {
-                // Frame pointers give no exact stack pointers on Linux, whose interrupts make no such calls anyway.
+                // An interrupt of an RTOS may make the same call on another stack. Linux randomizes the depth of its stacks.
                 let sp = if self.scheduler.tasks.is_rtos() { call.return_point.sp } else { 0 };
                 life.calls.insert(ReturnPoint { sp, ..call.return_point }, (stop.icount, call));
             }

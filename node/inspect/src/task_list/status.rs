@@ -9,9 +9,7 @@ use heddle_proto::query::Hex;
 use heddle_proto::query::task_list::{AwaitedMutex, OpenCall, TaskList, TaskState, TaskStatus};
 use heddle_proto::query::tasks::Task;
 use heddle_proto::query::values::NamedValue;
-use heddle_symbols::{
-    Backtrace, Call, Globals, Guest, InProcess, ObjectNames, ReturnPoint, Scheduler, Waiter,
-};
+use heddle_symbols::{Area, Call, Globals, Guest, InProcess, ObjectNames, ReturnPoint, Scheduler, Waiter};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -39,6 +37,7 @@ impl Lister {
         let mut names = ObjectNames::new(&globals);
         for task in tasks.values() {
             let mut status = self.status(task, guest);
+            self.name_files(&mut status, guest);
             let calls = self.open_calls(task.address.0, status.state);
             let is_waiting = self.scheduler.kernel.state(task.address.0, guest) == Ok(TaskState::Waiting);
             let table = self.scheduler.kernel.page_table(task.address.0, guest);
@@ -123,6 +122,16 @@ impl Lister {
         status
     }
 
+    /// Adds its file to each frame of a Linux process that has no name.
+    fn name_files(&self, status: &mut TaskStatus, guest: &mut dyn Guest) {
+        for frame in status.backtrace.iter_mut().filter(|frame| frame.function.is_none()) {
+            let area = self.scheduler.tasks.area_in(status.task.address.0, frame.pc.0, guest);
+            if let Ok(Area::Program(file) | Area::Library(file)) = area {
+                frame.module = Some(file);
+            }
+        }
+    }
+
     /// Returns the calls to which the frames of a task return, with their icounts, outermost first.
     fn open_calls(&self, task: u64, state: Option<TaskState>) -> Vec<&(u64, Call)> {
         // After a missed call, an earlier one would take its place.
@@ -132,12 +141,17 @@ impl Lister {
         else {
             return vec![];
         };
-        let Backtrace { frames, stack_pointers, .. } = backtrace;
+        let frames = &backtrace.frames;
         let latest = calls.values().map(|(icount, _)| *icount).max();
         let open = (1..frames.len()).rev().filter(|index| !frames[index - 1].inlined).filter_map(|index| {
             let [callee, caller] = [&frames[index - 1], &frames[index]];
-            let sp = if self.scheduler.tasks.is_rtos() { (*stack_pointers.get(index)?)? } else { 0 };
-            let entry @ (icount, call) = calls.get(&ReturnPoint { pc: caller.pc.0, sp })?;
+            let point = |sp| ReturnPoint { pc: caller.pc.0, sp };
+            let depths = match self.scheduler.tasks.is_rtos() {
+                true => backtrace.stack_of_frame(index)?,
+                false => 0..=0,
+            };
+            let made = calls.range(point(*depths.start())..=point(*depths.end())).map(|(_, entry)| entry);
+            let entry @ (icount, call) = made.max_by_key(|(icount, _)| *icount)?;
             let has_frame = callee.function.as_deref() == Some(&call.function);
             // A function that ends with a call of another has no frame.
             let has_jumped = state == Some(TaskState::Waiting) && latest == Some(*icount);

@@ -59,6 +59,9 @@ fn check(board: Board) {
     let calls = guest.hits("calls update");
     assert_eq!((lines.len(), calls.len()), (ROUNDS, ROUNDS));
 
+    let hit = &lines[ROUNDS / 2];
+    assert_eq!(guest.state(&format!("--at {} --print {PRINTED}", hit["icount"]))["values"], hit["values"]);
+
     let print = format!("dprintf {line},\"@{}\\n\",{PRINTED}", " %lld".repeat(PRINTED.split(',').count()));
     let commands = [&print, "break stop", "continue", "set print repeats 0", "p results"];
     let (output, _) = guest.gdb(number(&calls[0]["icount"]), &commands);

@@ -1,5 +1,7 @@
 //! Checks processes, programs and dumps of Linux against what the guest prints about itself. Addresses are randomized.
 
+mod hangs;
+
 use super::{backtrace, cost, gdb_on_dump, hits, number};
 use heddle_tests::{CommandOutput, Embedded, QUICK_BOOT, is_installed, root, run, skip};
 use serde_json::{Value, json};
@@ -15,12 +17,13 @@ $build -DLIBRARY -shared -fPIC -o libentry.so
 $build -DSALT=0 -fPIE -pie -L. -lentry -o movable
 $build -DSALT=5 -no-pie -L. -lentry -o fixed
 $build -DSALT=6 -no-pie -L. -lentry -o stranger
-for file in libentry.so movable fixed stranger; do $1strip $file -o root/$file; done
+$1gcc -g hang.c -Wl,-rpath,/,--dynamic-linker=/$loader -o hang
+for file in libentry.so movable fixed stranger hang; do $1strip $file -o root/$file; done
 for file in libc.so.6 $loader; do cp "$($1gcc -print-file-name=$file)" root; done
 printf '%s\n' '#!/bin/busybox sh' '/bin/busybox --install -s /bin; mount -t proc proc /proc' 'sleep 99 &' \
     '/movable 1; /movable 2; /movable 3; /stranger 4; /fixed 5; /movable 6; ulimit -s 512; /movable 7' \
     '/movable 8; /movable 9; /movable 10' \
-    'ps -o pid,comm > /ps; sed "s/^/@ps /" /ps' 'poweroff -f' > root/start
+    'ps -o pid,comm > /ps; sed "s/^/@ps /" /ps' /hang 'poweroff -f' > root/start
 chmod +x root/start; (cat "$0"; cd root; find . | cpio --quiet -o -H newc) > initrd"#;
 const SOURCE: &str = include_str!("program.c");
 const QEMU: &str = "-nographic -no-reboot -nic none -initrd initrd";
@@ -43,13 +46,14 @@ impl Boot {
         let dir = TempDir::new().unwrap();
         std::os::unix::fs::symlink(root().join("target").join(guest), dir.path().join("guest")).unwrap();
         std::fs::write(dir.path().join("program.c"), SOURCE).unwrap();
+        std::fs::write(dir.path().join("hang.c"), hangs::SOURCE).unwrap();
         run(Command::new("sh").args(["-c", BUILD_INITRD, "guest/initrd", tools]).current_dir(&dir), b"")
             .expect(0);
         let embedded = Embedded::default();
         let (emulator, machine) = machine.split_once(' ').unwrap();
         let line = format!(
             "record {emulator} --name boot --snapshot-every 100000000 \
-             --symbols movable --symbols libentry.so --symbols fixed {machine}"
+             --symbols movable --symbols libentry.so --symbols fixed --symbols hang {machine}"
         );
         let mut record = embedded.command();
         record.current_dir(&dir).args(line.split(' ')).arg(format!("{APPEND} {QUICK_BOOT} {append}"));
@@ -70,6 +74,14 @@ impl Boot {
 
     fn query(&self, question: &str) -> Vec<Value> {
         hits(self.heddle(&format!("query boot {question} --after end-100M")))
+    }
+
+    /// Runs a script of drgn on a dump of a position, and returns its output.
+    fn drgn(&self, at: &str, script: &str) -> String {
+        self.heddle(&format!("dump boot --at {at} --to core")).expect(0);
+        let mut drgn = Command::new(root().join("target/venv/bin/drgn"));
+        drgn.args(["--no-default-symbols", "-c", "core", "-s", "guest/vmlinux", "-e", script]);
+        run(drgn.current_dir(&self.dir), b"").expect(0).out
     }
 
     /// Returns the words of the console lines that start with `mark`.
@@ -147,6 +159,12 @@ impl Boot {
         assert_eq!(pids(&writes), [pid(0), pid(2), pid(3) + 1, pid(3), pid(4)]);
         let at_exit = format!("state boot --at {} --memory libentry_total", exits[1]["icount"]);
         assert_eq!(self.heddle(&at_exit).expect(0).json()["memory"]["bytes"], "03000000");
+        let printed =
+            self.heddle(&format!("state boot --at {} --print libentry_total,pid", exits[1]["icount"]));
+        assert_eq!(printed.expect(0).json()["values"], json!({"libentry_total": 3, "pid": pid(2)}));
+        let printed = self.heddle(&format!("state boot --at {} --print *entry", reached[0]["icount"]));
+        assert_eq!(printed.expect(0).json()["values"]["*entry"], 4);
+        self.check_hang();
 
         let dump = self.heddle(&format!("dump boot --at {crash} --to core")).expect(0).json();
         let arguments = dump["gdb_arguments"].to_string();
@@ -188,23 +206,12 @@ fn programs_on_aarch64() {
 }
 
 #[test]
-fn tasks_in_a_dump_are_those_that_ps_lists() {
+fn tasks_agree_with_ps_and_with_drgn_on_a_dump() {
     const LIST: &str = "for task in for_each_task(): print(task.pid.value_(), task.comm.string_().decode())";
     heddle_tests::only_if_full!();
     let Some(boot) = Boot::on_x86_64("-smp 2", "") else { return };
     let at = &boot.query("syscalls exit_group --process ps")[0]["icount"];
-    boot.heddle(&format!("dump boot --at {at} --to core")).expect(0);
-    let mut drgn = Command::new(root().join("target/venv/bin/drgn"));
-    drgn.current_dir(&boot.dir).args([
-        "--no-default-symbols",
-        "-c",
-        "core",
-        "-s",
-        "guest/vmlinux",
-        "-e",
-        LIST,
-    ]);
-    let listed = run(&mut drgn, b"").expect(0).out;
+    let listed = boot.drgn(&at.to_string(), LIST);
     // /proc adds the latest work to the name of a kworker.
     let task = |pid: &str, name: &str| format!("{pid} {}", name.split(['-', '+']).next().unwrap());
     let listed = BTreeSet::from_iter(
@@ -212,4 +219,5 @@ fn tasks_in_a_dump_are_those_that_ps_lists() {
     );
     assert!(listed.len() > 20);
     assert_eq!(listed, boot.printed("@ps ")[1..].iter().map(|words| task(words[0], words[1])).collect());
+    boot.check_backtraces();
 }

@@ -28,7 +28,7 @@ struct Row {
     text: String,
 }
 
-const TABLES: [Table; 19] = [
+const TABLES: [Table; 20] = [
     Table {
         title: "Recording",
         introduction: "`heddle get recordings` prints a list of these. `outcome` is `passed` or `failed`, if it is known. \
@@ -70,7 +70,7 @@ const TABLES: [Table; 19] = [
         title: "Query hit",
         introduction: "`heddle query` prints one line for each hit. `pc`, `address` and `value` are hexadecimal strings. \
                        A value that is unknown or does not apply is `null`.",
-        structs: &["cli/src/commands/inspect/query/hit.rs HitView"],
+        structs: &["cli/src/commands/inspect/query/hit.rs HitView", "cli/src/output/values.rs ValuesView"],
         released: Some(("json-queries.txt", "query-calls")),
     },
     Table {
@@ -97,6 +97,14 @@ const TABLES: [Table; 19] = [
         introduction: "`heddle state` and `heddle dump` print this as `task`.",
         structs: &["proto/src/query/tasks.rs Task"],
         released: Some(("json-inspection.txt", "state.task")),
+    },
+    Table {
+        title: "Listed task",
+        introduction: "`heddle state --tasks` adds `tasks`, each with the keys of a [task](#task) and these. It also adds \
+                       `cycles`, in each of which every task waits for the next, and `notes` on what may be missing. \
+                       `--print` adds the `values` and `details` of a [hit](#query-hit).",
+        structs: &["cli/src/commands/inspect/state/tasks.rs TaskView"],
+        released: None,
     },
     Table {
         title: "Dump",

@@ -33,7 +33,7 @@ void *orphan(void *_) { announce("orphan", &abandoned); pthread_mutex_lock(&aban
 void *reader(void *name) { char byte; announce(name, &byte); read(console, &byte, 1); return 0; }
 
 int main(void) {
-    if (fork()) return usleep(300000);
+    if (fork()) return usleep(100000);
     pthread_t thread;
     console = open("/dev/console", O_RDONLY);
     on_heap = calloc(1, sizeof *on_heap);
