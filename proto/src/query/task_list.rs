@@ -71,7 +71,7 @@ pub struct AwaitedMutex {
     pub address: Hex,
     /// The variable that holds the mutex or points to it, if there is one.
     pub name: Option<String>,
-    /// The task that holds the mutex, unless it no longer exists.
+    /// The task that holds the mutex, unless it has ended or is in another process.
     pub holder: Option<Task>,
 }
 

@@ -17,7 +17,8 @@ use crate::paging::PageTable;
 use crate::scope::{Globals, Scope};
 use crate::symbol::SymbolKind;
 use crate::tasks::{Read, Tasks};
-use crate::value::{Guest, Missing, read_register};
+use crate::types::Type;
+use crate::value::{Guest, Missing, NoGuest, read_register};
 use heddle_proto::query::Frame;
 use heddle_proto::query::task_list::TaskState;
 use std::collections::{BTreeMap, HashSet};
@@ -41,6 +42,9 @@ pub trait Kernel: Send + Sync {
     /// Returns the meaning of a call of the function with this name.
     fn role(&self, function: &str) -> Option<Role>;
 
+    /// Returns whether a blocking function may end with a jump to this one, and so leave no frame of its own.
+    fn continues_call(&self, function: &str) -> bool;
+
     /// Walks the kernel's lists of tasks, if it has any. `running` is any running task.
     fn list(&self, running: u64, guest: &mut dyn Guest) -> Option<Listing>;
 
@@ -49,6 +53,11 @@ pub trait Kernel: Send + Sync {
 
     /// Returns the mutex for which a blocked task waits. `guest` shows that task's memory.
     fn mutex(&self, waiter: &Waiter, guest: &mut dyn Guest) -> Option<Mutex>;
+
+    /// Returns whether a blocked task may wait for a mutex that cannot be read.
+    fn is_paged_out(&self, _waiter: &Waiter, _guest: &mut dyn Guest) -> bool {
+        false
+    }
 
     /// Returns whether a task that enters the scheduler will never run again.
     fn is_exiting(&self, _task: u64, _guest: &mut dyn Guest) -> Read<bool> {
@@ -66,6 +75,8 @@ pub trait Kernel: Send + Sync {
 pub enum Role {
     /// The running task may give up its CPU. It has no other way to do so.
     Schedules,
+    /// The kernel starts, so any earlier tasks have ended with a reset.
+    Boots,
     /// The call may block.
     Waits,
     /// The first argument points to this offset in a new task.
@@ -88,6 +99,8 @@ pub struct Waiter<'a, 'names> {
     pub task: u64,
     /// Its innermost open call.
     pub call: Option<&'a Call>,
+    /// The system call that it made before its latest one.
+    pub previous_syscall: Option<&'a Call>,
     /// Its stack.
     pub backtrace: &'a [Frame],
     /// All tasks.
@@ -121,6 +134,8 @@ pub struct Call {
 
 /// An event in the life of a task.
 pub enum TaskEvent {
+    /// The kernel starts. The event has no task.
+    Booted,
     /// The task enters the scheduler.
     Scheduled,
     /// The task enters the scheduler for the last time.
@@ -187,6 +202,11 @@ impl Scheduler {
         self.sites.get(&pc).is_some_and(|site| matches!(site.role, Role::Schedules))
     }
 
+    /// Returns whether the events include the creation of every task.
+    pub fn sees_creations(&self) -> bool {
+        self.sites.values().any(|site| matches!(site.role, Role::Creates(_)))
+    }
+
     /// Examines the guest before the instruction at `pc`. Returns the event and its task.
     pub fn event(&self, pc: u64, guest: &mut dyn Guest) -> Read<Option<(u64, TaskEvent)>> {
         let Some(site) = self.sites.get(&pc) else { return Ok(None) };
@@ -194,6 +214,7 @@ impl Scheduler {
             || Read::Ok(site.arguments.first().ok_or(Missing::Unavailable)?.1.integer(guest)? as u64);
         Ok(Some(match site.role {
             Role::Creates(offset) => (first_argument()?.wrapping_sub(offset), TaskEvent::Created),
+            Role::Boots => (0, TaskEvent::Booted),
             Role::Deletes => (first_argument()?, TaskEvent::Deleted),
             Role::Schedules => {
                 let task = self.tasks.running_address(guest)?;
@@ -206,6 +227,8 @@ impl Scheduler {
                     },
                 )
             }
+            // This system call continues the interrupted one, whose arguments still apply.
+            Role::Waits if &*site.function == "restart_syscall" => return Ok(None),
             Role::Waits => {
                 read_register(guest, self.architecture, self.architecture.stack_pointer())?;
                 // A handler of a Cortex-M that ends with such a call does not block.
@@ -235,9 +258,15 @@ impl Waiter<'_, '_> {
 }
 
 impl Call {
+    /// Returns the structure to which the first argument points.
+    pub fn object(&self) -> Option<u64> {
+        let (_, first) = self.arguments.first()?;
+        matches!(first.ty, Type::Pointer { .. }).then(|| self.number(0))?
+    }
+
     /// Returns an argument that is an integer or a pointer.
-    fn number(&self, index: usize, guest: &mut dyn Guest) -> Option<u64> {
-        Some(self.arguments.get(index)?.1.integer(guest).ok()? as u64)
+    fn number(&self, index: usize) -> Option<u64> {
+        Some(self.arguments.get(index)?.1.integer(&mut NoGuest).ok()? as u64)
     }
 }
 

@@ -147,6 +147,11 @@ impl Tasks {
         Ok(Some(NextTask { task, is_fresh: third? as u8 != 0 }))
     }
 
+    /// Returns whether the kernel uses only one CPU. All others then seem to run the same task.
+    pub fn has_one_cpu(&self) -> bool {
+        matches!(&self.kernel, Kernel::Rtos(rtos) if rtos.pointers.len() == 1)
+    }
+
     /// Returns the structure of a task.
     pub(crate) fn task_type(&self) -> Type {
         let Type::Pointer { target, .. } = &self.current.ty else { return Type::Unknown };

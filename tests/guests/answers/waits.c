@@ -16,6 +16,7 @@ struct { struct { task *current; } cpus[1]; } _kernel;
 #define QUEUE wait_q
 #define take_mutex z_impl_k_mutex_lock
 #define take_semaphore z_impl_k_sem_take
+#define yield z_swap
 
 static void set_state(task *t, int state, queue *on) {
     t->base.pended_on = on;
@@ -41,6 +42,7 @@ task *volatile pxCurrentTCB;
 #define QUEUE xTasksWaitingToReceive
 #define take_mutex xQueueSemaphoreTake
 #define take_semaphore xQueueReceive
+#define yield vPortYield
 
 static void set_state(task *t, int state, queue *on) {
     item *own = &t->xStateListItem, *before = own;
@@ -56,7 +58,7 @@ KEPT void vListInitialiseItem(item *own) { set_state((task *)((void **)own - 1),
 #define announce(t) vListInitialiseItem(&(t)->xStateListItem)
 #endif
 
-enum { COUNT = 6 };
+enum { COUNT = 8 };
 task tasks[COUNT];
 struct { void *context[5]; void (*body)(void); volatile int state; } slots[COUNT];
 __attribute__((aligned(16))) char stacks[COUNT][2048];
@@ -115,17 +117,21 @@ KEPT void take_semaphore(semaphore *object, int ticks) { stop(BLOCKED, &object->
 
 // `data` is no mutex, but points to a task where a mutex has its holder.
 #ifdef ZEPHYR
-mutex bus;
+mutex bus, spare, own;
 struct { int id; mutex lock; } sensors[2];
 semaphore data = { .owner = tasks };
+#define SPARE &spare
+#define OWN &own
 #define BUS &bus
 #define SENSOR &sensors[1].lock
 #define DATA &data
 #else
-union { void *aligned; char bytes[3 * sizeof(mutex)]; } heap;
+union { void *aligned; char bytes[5 * sizeof(mutex)]; } heap;
 #define AT(index) (mutex *)(heap.bytes + index * sizeof(mutex))
-mutex *bus = AT(0), *data = AT(2);
+mutex *bus = AT(0), *data = AT(2), *spare = AT(3);
 struct { int id; mutex *lock; } sensors[2] = { [1].lock = AT(1) };
+#define SPARE spare
+#define OWN AT(4)
 #define BUS bus
 #define SENSOR sensors[1].lock
 #define DATA data
@@ -141,7 +147,15 @@ KEPT void left(void) { take(BUS, 1); yield(); take(SENSOR, 2); for (;;) {} }
 KEPT void right(void) { take(SENSOR, 3); yield(); take(BUS, 4); for (;;) {} }
 KEPT void poller(void) { take_semaphore(DATA, 5); for (;;) {} }
 KEPT void spinner(void) { for (;;) yield(); }
-KEPT void brief(void) { stop(DEAD, 0); for (;;) {} }
+KEPT void brief(void) { take(SPARE, 6); stop(DEAD, 0); for (;;) {} }
+KEPT void orphan(void) { take(SPARE, 7); for (;;) {} }
+
+// The first job leaves no frame, and returns to the same place as the second.
+KEPT void first_job(void) { take_mutex(OWN, 8); }
+KEPT void second_job(void) { stop(BLOCKED, 0); progress++; }
+void (*volatile jobs[])(void) = { first_job, second_job };
+KEPT void worker(void) { for (volatile int job = 0;; job++) jobs[job](); }
+
 KEPT void hung(void) { finish(); }
 
 KEPT void boss(void) {
@@ -154,9 +168,15 @@ KEPT void boss(void) {
     progress++;
 }
 
+KEPT void z_cstart(void) { progress = 0; }
+
 void run(void) {
-#ifndef ZEPHYR
-    bus->uxLength = sensors[1].lock->uxLength = data->uxLength = 1;
+#ifdef ZEPHYR
+    static task placeholder;
+    z_cstart();
+    *(task *volatile *)&CURRENT = &placeholder;
+#else
+    bus->uxLength = sensors[1].lock->uxLength = data->uxLength = spare->uxLength = 1;
     data->pcHead = stacks[0];
     data->HOLDER = tasks;
 #endif
@@ -166,6 +186,8 @@ void run(void) {
     create(3, "poller", poller);
     create(4, "spinner", spinner);
     create(5, "brief", brief);
+    create(6, "orphan", orphan);
+    create(7, "worker", worker);
     CURRENT = tasks;
     start_timer();
     resume();

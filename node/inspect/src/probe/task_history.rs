@@ -2,7 +2,7 @@
 
 use heddle_observe::hits::{Kind, RawHit};
 use heddle_symbols::{Call, Guest, Missing, ReturnPoint, Scheduler, TaskEvent};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The past of all tasks up to one icount. Its size depends on the number of tasks, and not on that of their switches.
@@ -16,6 +16,8 @@ pub(crate) struct TaskHistory {
     turns: BTreeMap<u32, (u64, u64)>,
     /// The first stop on each CPU of an RTOS. Only the machine at that moment shows which task stops.
     pub first_stops: Vec<Stop>,
+    /// The icount at which the kernel last started, if the recording has that.
+    pub booted: Option<u64>,
     /// Whether a switch could not be read.
     pub lacks_stops: bool,
     /// Whether another event could not be read.
@@ -25,8 +27,14 @@ pub(crate) struct TaskHistory {
 /// The past of the task at one address.
 #[derive(Clone, Default)]
 pub(crate) struct Life {
-    /// The icount at which an RTOS has created the task.
-    pub created: u64,
+    /// The icount at which an RTOS has created the task, if the recording has that.
+    pub created: Option<u64>,
+    /// Whether the recording has seen another task at the same address.
+    pub is_successor: bool,
+    /// In an RTOS, the objects of all of the task's blocking calls.
+    pub objects: BTreeSet<u64>,
+    /// The system call before the latest.
+    pub previous_syscall: Option<Call>,
     /// Whether the task has ended. On Linux, another that has not run yet may have its address.
     pub has_ended: bool,
     pub stop: Option<Stop>,
@@ -52,13 +60,22 @@ impl TaskHistory {
             lives: BTreeMap::new(),
             turns: BTreeMap::new(),
             first_stops: vec![],
+            booted: None,
             lacks_stops: false,
             lacks_calls: false,
         }
     }
 
-    /// Returns a stop for the task that a CPU runs at `icount`, which must follow all of the CPU's other stops.
-    pub fn stop_at(&self, icount: u64, cpu: u32) -> Stop {
+    /// Returns a stop for each CPU that may run a task at `icount`, which must follow all other stops.
+    pub fn stops_at(&self, icount: u64, cpus: u32) -> Vec<Stop> {
+        if !self.scheduler.tasks.has_one_cpu() {
+            return (0..cpus).map(|cpu| self.stop_at(icount, cpu)).collect();
+        }
+        let latest = self.turns.iter().max_by_key(|(_, (_, since))| since);
+        vec![self.stop_at(icount, latest.map_or(0, |(cpu, _)| *cpu))]
+    }
+
+    fn stop_at(&self, icount: u64, cpu: u32) -> Stop {
         Stop { icount, cpu, since: self.turns.get(&cpu).map_or(0, |(_, since)| *since) }
     }
 
@@ -67,6 +84,7 @@ impl TaskHistory {
         let stop = self.stop_at(hit.icount, hit.cpu.into());
         match hit.kind {
             _ if hit.icount >= self.before => {}
+            Kind::Write if self.booted.is_some_and(|booted| hit.icount < booted) => {}
             Kind::Write => self.lacks_stops |= self.add_switch(stop, guest).is_err(),
             Kind::Point => match self.scheduler.event(hit.pc, guest) {
                 Ok(None) => {}
@@ -92,9 +110,16 @@ impl TaskHistory {
     }
 
     fn add_event(&mut self, task: u64, event: TaskEvent, stop: Stop) {
+        let is_successor = self.lives.contains_key(&task);
         let life = self.lives.entry(task).or_default();
         match event {
-            TaskEvent::Created => *life = Life { created: stop.icount, ..Life::default() },
+            TaskEvent::Booted => {
+                self.lives.clear();
+                self.booted = Some(stop.icount);
+            }
+            TaskEvent::Created => {
+                *life = Life { created: Some(stop.icount), is_successor, ..Life::default() }
+            }
             TaskEvent::Deleted => life.has_ended = true,
             TaskEvent::Exited => *life = Life { has_ended: true, stop: Some(stop), ..Life::default() },
             TaskEvent::Scheduled => {
@@ -104,7 +129,12 @@ impl TaskHistory {
             TaskEvent::Called(call) => {
                 // An interrupt of an RTOS may make the same call on another stack. Linux randomizes the depth of its stacks.
                 let sp = if self.scheduler.tasks.is_rtos() { call.return_point.sp } else { 0 };
-                life.calls.insert(ReturnPoint { sp, ..call.return_point }, (stop.icount, call));
+                life.objects.extend(call.object().filter(|_| self.scheduler.tasks.is_rtos()));
+                let replaced =
+                    life.calls.insert(ReturnPoint { sp, ..call.return_point }, (stop.icount, call));
+                if let Some((_, previous)) = replaced.filter(|(_, previous)| previous.is_syscall) {
+                    life.previous_syscall = Some(previous);
+                }
             }
         }
     }

@@ -48,7 +48,7 @@ pub(super) async fn unwind(
     let is_rtos = scheduler.tasks.is_rtos();
     let known = history.lives.iter().filter(|(task, life)| **task != 0 && (is_rtos || !life.has_ended));
     let known = known.filter_map(|(task, life)| Some((life.stop?, Some(*task))));
-    let current = (0..execution.manifest.cpus()).map(|cpu| history.stop_at(icount, cpu));
+    let current = history.stops_at(icount, execution.manifest.cpus());
     let unknown = history.first_stops.iter().copied().chain(current).map(|stop| (stop, None));
     let mut stops = Vec::from_iter(known.chain(unknown));
     stops.sort_by_key(|(stop, task)| (stop.icount, task.is_none(), stop.cpu));
@@ -77,16 +77,20 @@ pub(super) async fn unwind(
         let Stop { cpu, icount: stopped, .. } = stack.stop;
         let root = stack.backtrace.stack_pointers.last().copied().flatten();
         let previous = latest.insert(cpu, (task, root));
-        if history.lives.get(&task).is_some_and(|life| stopped < life.created) {
+        if history.lives.get(&task).is_some_and(|life| Some(stopped) < life.created) {
             continue;
         }
         if stopped == icount {
             found.running.insert(cpu, task);
-            // During a switch, the CPU has a part of each task.
-            let is_switching = match is_rtos {
-                true => previous
-                    .is_some_and(|(other, other_root)| other != task && root.is_some() && other_root == root),
-                false => stack.backtrace.has_any(&["__schedule", "__switch_to", "__switch_to_asm"]),
+            // During a switch, the CPU still has the trap, the stack or the page table of another task.
+            let is_switching = if is_rtos {
+                let is_previous = |(other, other_root)| {
+                    other != task
+                        && (stack.backtrace.handler.is_some() || (root.is_some() && other_root == root))
+                };
+                previous.is_some_and(is_previous)
+            } else {
+                stack.backtrace.has_any(&["__schedule", "__switch_to", "__switch_to_asm"])
             };
             if is_switching {
                 stack.backtrace = found.of_tasks.remove(&task).map(|own| own.backtrace).unwrap_or_default();

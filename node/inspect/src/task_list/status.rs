@@ -49,21 +49,37 @@ impl Lister {
             let waiter = Waiter {
                 task: task.address.0,
                 call: calls.last().map(|(_, call)| call),
+                previous_syscall: self
+                    .history
+                    .lives
+                    .get(&task.address.0)
+                    .and_then(|life| life.previous_syscall.as_ref()),
                 backtrace: &status.backtrace,
                 all: &addresses,
                 names: &names,
             };
+            if is_waiting && self.scheduler.kernel.is_paged_out(&waiter, guest) {
+                list.notes.push(format!("{task} may wait for a mutex whose memory cannot be read"));
+            }
             let mutex = is_waiting.then(|| self.scheduler.kernel.mutex(&waiter, guest)).flatten();
             status.mutex = mutex.map(|mutex| {
                 let mut awaited = AwaitedMutex::default();
                 awaited.address = Hex(mutex.address);
                 awaited.name = names.find(mutex.address, mutex.tag, guest);
-                awaited.holder = mutex.holder.and_then(|holder| tasks.get(&holder).cloned());
+                awaited.holder = mutex
+                    .holder
+                    .filter(|holder| self.may_hold(*holder, mutex.address))
+                    .and_then(|holder| tasks.get(&holder).cloned());
                 awaited
             });
             list.tasks.push(status);
         }
         list.tasks.sort_by_key(|status| (status.task.pid, status.task.tid));
+        let used = BTreeSet::from_iter(self.stacks.of_tasks.values().map(|stack| stack.stop.cpu));
+        let hidden = used.into_iter().filter(|cpu| !self.stacks.running.contains_key(cpu));
+        list.notes.extend(hidden.map(|cpu| {
+            format!("cpu {cpu} is outside the kernel here, so its task is shown where it stopped before")
+        }));
         if self.history.lacks_calls {
             list.notes
                 .push("this emulator does not show the arguments of some calls, so none are listed".into());
@@ -71,11 +87,17 @@ impl Lister {
         Ok(list)
     }
 
+    /// Returns whether a mutex means the task that now has its holder's address, and not an earlier one.
+    fn may_hold(&self, task: u64, mutex: u64) -> bool {
+        let is_reused = |life: &&Life| life.is_successor || (self.starts_late && life.created.is_some());
+        let successor = self.history.lives.get(&task).filter(is_reused);
+        self.history.lacks_calls || successor.is_none_or(|life| life.objects.contains(&mutex))
+    }
+
     /// Returns the tasks by their addresses, and adds notes on those that may be missing.
     fn existing(&self, running: u64, guest: &mut dyn Guest, notes: &mut Vec<String>) -> BTreeMap<u64, Task> {
         let Scheduler { tasks, kernel, .. } = &*self.scheduler;
         let lives = &self.history.lives;
-        let unended = |task: &u64| lives.get(task).is_none_or(|life| !life.has_ended);
         let mut addresses = BTreeSet::from_iter(self.stacks.running.values().copied());
         let mut has_gaps = false;
         if let Some(listing) = kernel.list(running, guest) {
@@ -85,9 +107,16 @@ impl Lister {
             let is_idle = |task: &u64| tasks.read(*task, guest).is_ok_and(|task| task.tid == Some(0));
             addresses.extend(self.stacks.of_tasks.keys().copied().filter(is_idle));
         } else {
-            let seen = lives.keys().chain(self.stacks.of_tasks.keys()).copied().filter(unended);
+            // Zephyr boots in a placeholder that nothing creates, and whose memory it may reuse.
+            let knows_all = self.history.booted.is_some() && self.scheduler.sees_creations();
+            let exists = |task: &u64| {
+                lives
+                    .get(task)
+                    .map_or(!knows_all, |life| !life.has_ended && (life.created.is_some() || !knows_all))
+            };
+            let seen = lives.keys().chain(self.stacks.of_tasks.keys()).copied().filter(exists);
             addresses.extend(seen.filter(|task| kernel.state(*task, guest) != Ok(TaskState::Exited)));
-            if self.starts_late || !tasks.is_rtos() {
+            if !knows_all {
                 notes.push("the kernel has no list of tasks, so those that have not run in the recording are missing".into());
             }
         }
@@ -154,7 +183,9 @@ impl Lister {
             let entry @ (icount, call) = made.max_by_key(|(icount, _)| *icount)?;
             let has_frame = callee.function.as_deref() == Some(&call.function);
             // A function that ends with a call of another has no frame.
-            let has_jumped = state == Some(TaskState::Waiting) && latest == Some(*icount);
+            let is_kernel =
+                callee.function.as_ref().is_some_and(|name| self.scheduler.kernel.continues_call(name));
+            let has_jumped = is_kernel && state == Some(TaskState::Waiting) && latest == Some(*icount);
             let is_open = call.is_syscall || (!caller.guessed && (has_frame || has_jumped));
             (is_open && *icount < self.icount).then_some(entry)
         });

@@ -70,11 +70,17 @@ impl Kernel for FreeRtos {
     fn role(&self, function: &str) -> Option<Role> {
         match function {
             // The functions that create a task do not get its address, or are inlined.
-            "vListInitialiseItem" => {
+            "vListInitialiseItem" if !self.ready.is_empty() => {
                 Some(Role::Creates(self.task.at(0).field("xStateListItem").ok()?.address))
             }
             _ => BLOCKING.contains(&function).then_some(Role::Waits),
         }
+    }
+
+    fn continues_call(&self, function: &str) -> bool {
+        ["vPort", "vTaskExitCritical", "vTaskYield", "xTaskResumeAll"]
+            .iter()
+            .any(|start| function.starts_with(start))
     }
 
     fn list(&self, running: u64, guest: &mut dyn Guest) -> Option<Listing> {
@@ -116,7 +122,9 @@ impl Kernel for FreeRtos {
         let mut number = |path| queue.number(path, guest).ok();
         // The list may also be that of an event group, or of the tasks that wait to send.
         let shape = ["pcHead", "uxLength", "uxItemSize", "uxMessagesWaiting"].map(&mut number);
-        (shape == [0, 1, 0, 0].map(Some)).then_some(())?;
+        if shape != [0, 1, 0, 0].map(Some) {
+            return None;
+        }
         let holder = number("u.xSemaphore.xMutexHolder").or_else(|| number("pcTail"));
         Some(Mutex {
             address: queue.address,

@@ -12,14 +12,22 @@ use crate::value::{Guest, Missing, Register, Value};
 use heddle_proto::query::task_list::TaskState;
 
 /// The functions that wait for the lock in their first argument, each with the lock's structure.
-const LOCKING: [(&str, &str); 9] = [
+const LOCKING: [(&str, &str); 17] = [
     ("__mutex_lock_interruptible_slowpath", "mutex"),
     ("__mutex_lock_killable_slowpath", "mutex"),
     ("__mutex_lock_slowpath", "mutex"),
+    ("__ww_mutex_lock_interruptible_slowpath", "mutex"),
+    ("__ww_mutex_lock_slowpath", "mutex"),
+    ("_mutex_lock_killable", "mutex"),
+    ("_mutex_lock_nest_lock", "mutex"),
     ("mutex_lock_interruptible_nested", "mutex"),
+    ("mutex_lock_io_nested", "mutex"),
     ("mutex_lock_killable_nested", "mutex"),
     ("mutex_lock_nested", "mutex"),
     ("rt_mutex_lock", "rt_mutex"),
+    ("rt_mutex_lock_interruptible", "rt_mutex"),
+    ("rt_mutex_lock_killable", "rt_mutex"),
+    ("rt_mutex_lock_nested", "rt_mutex"),
     ("rwsem_down_read_slowpath", "rw_semaphore"),
     ("rwsem_down_write_slowpath", "rw_semaphore"),
 ];
@@ -57,6 +65,22 @@ pub(super) struct Linux {
     /// The `exit_state` of the task at address 0.
     exit_state: Read<Object>,
     locks: Vec<Type>,
+}
+
+/// The arguments of a call of `futex`.
+struct Futex {
+    address: u64,
+    operation: u64,
+    is_private: bool,
+    expected: u64,
+    has_timeout: bool,
+}
+
+/// The id by which a thread knows itself.
+struct ThreadId {
+    process: u64,
+    namespace: u64,
+    tid: u64,
 }
 
 impl Linux {
@@ -99,7 +123,7 @@ impl Linux {
 
     fn kernel_lock(&self, call: &Call, guest: &mut dyn Guest) -> Option<Mutex> {
         let (_, tag) = LOCKING.into_iter().find(|(function, _)| *function == &*call.function)?;
-        let lock = self.locks.iter().find(|lock| lock.tag() == Some(tag))?.at(call.number(0, guest)?);
+        let lock = self.locks.iter().find(|lock| lock.tag() == Some(tag))?.at(call.number(0)?);
         let owner = lock.field("owner").or_else(|_| lock.field("rtmutex.owner")).ok()?;
         let owner = Value::Memory(owner.address).unsigned(8, guest).ok()? as u64;
         let is_shared = tag == "rw_semaphore" && owner & READER_OWNED != 0;
@@ -109,56 +133,109 @@ impl Linux {
 
     /// Reads the mutex for which a call of `futex` waits. Its first fields are the lock word, a count, the holder's
     /// thread id and the number of users, and are part of glibc's ABI.
-    fn pthread_mutex(&self, call: &Call, waiter: &Waiter, guest: &mut dyn Guest) -> Option<Mutex> {
-        let [address, flags, expected] = [0, 1, 2].map(|index| call.number(index, guest));
-        let (address, flags) = address.zip(flags)?;
-        let operation = flags & FUTEX_OPERATION;
-        let [word, _, owner, users] = [0, 4, 8, 12].map(|offset| {
-            Value::Memory(address).skip(offset).unsigned(4, guest).map_or(0, |word| word as u64)
-        });
-        let inherits_priority = FUTEX_LOCK_PI.contains(&operation);
-        let tid = if inherits_priority { word & FUTEX_TID } else { owner };
-        (tid != 0 && (inherits_priority || [FUTEX_WAIT, FUTEX_WAIT_BITSET].contains(&operation)))
-            .then_some(())?;
-        let holder = self.find_thread(tid, flags & FUTEX_PRIVATE != 0, waiter, guest);
-        let is_certain = inherits_priority
-            || waiter.is_in(|function| function.contains("pthread_mutex_") && function.contains("lock"))
-            || waiter.names.has_type(address, PTHREAD_MUTEX);
+    fn pthread_mutex(&self, futex: &Futex, waiter: &Waiter, guest: &mut dyn Guest) -> Option<Mutex> {
+        let mut field =
+            |offset| Some(Value::Memory(futex.address).skip(offset).unsigned(4, guest).ok()? as u64);
+        let word = field(0)?;
+        let tid = if futex.inherits_priority() { word & FUTEX_TID } else { field(8)? };
+        let has_users = field(12).is_some_and(|users| users > 0);
+        if tid == 0
+            || !(futex.inherits_priority() || [FUTEX_WAIT, FUTEX_WAIT_BITSET].contains(&futex.operation))
+        {
+            return None;
+        }
+        let holder = self.find_thread(tid, futex.is_private, waiter, guest);
+        let is_certain = futex.inherits_priority()
+            || waiter.is_in(locks_pthread_mutex)
+            || waiter.names.has_type(futex.address, PTHREAD_MUTEX);
         // Without symbols, all fields must fit. The word of a robust mutex repeats the thread id.
         let is_locked =
-            (word == CONTENDED && expected == Some(word)) || (word >> 31 == 1 && word & FUTEX_TID == tid);
-        let fits = operation == FUTEX_WAIT && is_locked && users > 0 && holder.is_some();
-        (is_certain || fits).then_some(Mutex { address, tag: PTHREAD_MUTEX, holder })
+            (word == CONTENDED && futex.expected == word) || (word >> 31 == 1 && word & FUTEX_TID == tid);
+        let fits = (futex.operation == FUTEX_WAIT || futex.has_timeout) && is_locked && has_users;
+        (is_certain || (fits && holder.is_some())).then_some(Mutex {
+            address: futex.address,
+            tag: PTHREAD_MUTEX,
+            holder,
+        })
+    }
+
+    /// Returns the mutex with priority inheritance that the kernel has just refused to wait for, because that would close
+    /// a cycle or its holder has exited. glibc then puts the thread to sleep forever.
+    fn refused_mutex(&self, call: &Call, waiter: &Waiter, guest: &mut dyn Guest) -> Option<Mutex> {
+        let is_parked =
+            |futex: Futex| futex.operation == FUTEX_WAIT_BITSET && futex.expected == 0 && !futex.has_timeout;
+        let lock = Futex::of(waiter.previous_syscall?)
+            .filter(|lock| lock.inherits_priority() && !lock.has_timeout)?;
+        let mutex = self.pthread_mutex(&lock, waiter, guest)?;
+        // A thread that has got the mutex needs another system call to unlock it.
+        let has_failed = mutex.holder != Some(waiter.task) || waiter.is_in(locks_pthread_mutex);
+        (has_failed && (&*call.function == "pause" || Futex::of(call).is_some_and(is_parked)))
+            .then_some(mutex)
     }
 
     /// Finds the thread that has an id in the waiter's PID namespace.
     fn find_thread(&self, tid: u64, is_own: bool, waiter: &Waiter, guest: &mut dyn Guest) -> Option<u64> {
-        let mut identify = |task: u64| -> Read<[u64; 3]> {
-            let task = self.task.at(task);
-            let process = task.number("tgid", guest)?;
-            let Ok(pid) = task.follow("thread_pid", guest) else {
-                return Ok([process, 0, task.number("pid", guest)?]);
-            };
-            let id = pid.field("numbers")?.element(pid.number("level", guest)?)?;
-            Ok([process, id.number("ns", guest)?, id.number("nr", guest)?])
-        };
-        let [own_process, own_namespace, _] = identify(waiter.task).ok()?;
+        let own = self.identify(waiter.task, guest).ok()?;
         waiter.all.iter().copied().find(|task| {
-            identify(*task).is_ok_and(|[process, namespace, id]| {
-                id == tid && namespace == own_namespace && (!is_own || process == own_process)
+            self.identify(*task, guest).is_ok_and(|other| {
+                other.tid == tid
+                    && other.namespace == own.namespace
+                    && (!is_own || other.process == own.process)
             })
+        })
+    }
+
+    fn identify(&self, task: u64, guest: &mut dyn Guest) -> Read<ThreadId> {
+        let task = self.task.at(task);
+        let process = task.number("tgid", guest)?;
+        let Ok(pid) = task.follow("thread_pid", guest) else {
+            return Ok(ThreadId { process, namespace: 0, tid: task.number("pid", guest)? });
+        };
+        let innermost = pid.field("numbers")?.element(pid.number("level", guest)?)?;
+        Ok(ThreadId {
+            process,
+            namespace: innermost.number("ns", guest)?,
+            tid: innermost.number("nr", guest)?,
         })
     }
 }
 
+impl Futex {
+    fn of(call: &Call) -> Option<Futex> {
+        let flags = call.number(1).filter(|_| &*call.function == "futex")?;
+        Some(Futex {
+            address: call.number(0)?,
+            operation: flags & FUTEX_OPERATION,
+            is_private: flags & FUTEX_PRIVATE != 0,
+            expected: call.number(2)? & u64::from(u32::MAX),
+            has_timeout: call.number(3)? != 0,
+        })
+    }
+
+    fn inherits_priority(&self) -> bool {
+        FUTEX_LOCK_PI.contains(&self.operation)
+    }
+}
+
+fn locks_pthread_mutex(function: &str) -> bool {
+    function.contains("pthread_mutex_") && function.contains("lock")
+}
+
 impl Kernel for Linux {
     fn role(&self, function: &str) -> Option<Role> {
-        // `__switch_to` would be too late: it runs with the next task's page table and, on x86, its stack.
-        if function == "__schedule" {
-            return Some(Role::Schedules);
+        let waits = BLOCKING.contains(&function) || LOCKING.iter().any(|(name, _)| *name == function);
+        match function {
+            "start_kernel" => Some(Role::Boots),
+            // `__switch_to` would be too late: it runs with the next task's page table and, on x86, its stack.
+            "__schedule" => Some(Role::Schedules),
+            _ => waits.then_some(Role::Waits),
         }
-        (BLOCKING.contains(&function) || LOCKING.iter().any(|(name, _)| *name == function))
-            .then_some(Role::Waits)
+    }
+
+    fn continues_call(&self, function: &str) -> bool {
+        ["mutex_lock", "mutex_slowlock", "down_common", "wait_for_common"]
+            .iter()
+            .any(|part| function.contains(part))
     }
 
     fn list(&self, running: u64, guest: &mut dyn Guest) -> Option<Listing> {
@@ -184,11 +261,16 @@ impl Kernel for Linux {
     }
 
     fn mutex(&self, waiter: &Waiter, guest: &mut dyn Guest) -> Option<Mutex> {
-        match waiter.call? {
-            call if !call.is_syscall => self.kernel_lock(call, guest),
-            call if &*call.function == "futex" => self.pthread_mutex(call, waiter, guest),
-            _ => None,
+        let call = waiter.call?;
+        if !call.is_syscall {
+            return self.kernel_lock(call, guest);
         }
+        let awaited = Futex::of(call).and_then(|futex| self.pthread_mutex(&futex, waiter, guest));
+        self.refused_mutex(call, waiter, guest).or(awaited)
+    }
+
+    fn is_paged_out(&self, waiter: &Waiter, guest: &mut dyn Guest) -> bool {
+        waiter.call.and_then(Futex::of).is_some_and(|futex| guest.read(futex.address, &mut [0]).is_none())
     }
 
     fn is_exiting(&self, task: u64, guest: &mut dyn Guest) -> Read<bool> {

@@ -89,7 +89,9 @@ impl<'a> ObjectNames<'a> {
         is_wanted: &dyn Fn(&Type) -> bool,
         guest: &mut dyn Guest,
     ) -> Option<String> {
-        self.globals.has_rtos().then_some(())?;
+        if !self.globals.has_rtos() {
+            return None;
+        }
         let places = self.words.get_or_init(|| self.read_words(guest)).get(&address)?;
         let names = places.iter().filter_map(|(variable, offset)| self.path(variable, *offset, is_wanted));
         let name = names
@@ -132,7 +134,9 @@ fn path(ty: &Type, offset: u64, is_wanted: &dyn Fn(&Type) -> bool, depth: u32) -
     if offset == 0 && is_wanted(ty) {
         return Some(String::new());
     }
-    (depth < DEPTH_MAX && offset < ty.bytes()?).then_some(())?;
+    if depth >= DEPTH_MAX || offset >= ty.bytes()? {
+        return None;
+    }
     if let Type::Array { element, .. } = ty {
         let bytes = element.bytes()?;
         return Some(format!("[{}]{}", offset / bytes, path(element, offset % bytes, is_wanted, depth + 1)?));

@@ -44,6 +44,7 @@ const BLOCKING: [&str; 33] = [
     "k_work_flush_delayable",
     "k_work_queue_drain",
 ];
+const LOCK: &str = "z_impl_k_mutex_lock";
 const MUTEX: &str = "k_mutex";
 /// The bits of `thread_state` for a placeholder and for a dead thread.
 const GONE: u64 = 1 << 0 | 1 << 3;
@@ -65,10 +66,15 @@ impl Zephyr {
 impl Kernel for Zephyr {
     fn role(&self, function: &str) -> Option<Role> {
         match function {
+            "z_cstart" => Some(Role::Boots),
             "z_setup_new_thread" => Some(Role::Creates(0)),
             "z_impl_k_thread_abort" => Some(Role::Deletes),
             _ => BLOCKING.contains(&function.trim_start_matches("z_impl_")).then_some(Role::Waits),
         }
+    }
+
+    fn continues_call(&self, function: &str) -> bool {
+        ["z_", "k_", "arch_", "do_swap", "reschedule"].iter().any(|start| function.starts_with(start))
     }
 
     fn list(&self, _: u64, guest: &mut dyn Guest) -> Option<Listing> {
@@ -92,7 +98,10 @@ impl Kernel for Zephyr {
             self.thread.at(waiter.task).number("base.pended_on", guest).ok().filter(|queue| *queue != 0)?;
         let mutex = mutex.at(queue.checked_sub(mutex.at(0).field("wait_q").ok()?.address)?);
         // All objects have the same kind of queue.
-        let is_mutex = waiter.is_in(|function| function == "z_impl_k_mutex_lock")
+        let is_mutex = waiter.is_in(|function| function == LOCK)
+            || waiter
+                .call
+                .is_some_and(|call| &*call.function == LOCK && call.object() == Some(mutex.address))
             || waiter.names.has_type(mutex.address, MUTEX);
         let holder = mutex.number("owner", guest).ok().filter(|owner| is_mutex && *owner != 0)?;
         Some(Mutex { address: mutex.address, tag: MUTEX, holder: Some(holder) })

@@ -13,9 +13,18 @@ fn check(board: Board, options: &str) -> Option<Guest> {
     guest.record(&format!("{} {options}", sources("waits.c")));
     let state = guest.state("--tasks");
     let states = state["tasks"].as_array().unwrap().iter().map(|task| json!([task["name"], task["state"]]));
-    let waiting = ["left", "right", "poller"].map(|name| json!([name, "waiting"]));
-    let others = [json!(["spinner", "ready"]), json!(["again", "ready"])];
-    assert_eq!(Vec::from_iter(states), [&[json!(["boss", "running"])], &waiting[..], &others].concat());
+    let expected = json!([
+        ["boss", "running"],
+        ["left", "waiting"],
+        ["right", "waiting"],
+        ["poller", "waiting"],
+        ["spinner", "ready"],
+        ["again", "ready"],
+        ["orphan", "waiting"],
+        ["worker", "waiting"]
+    ]);
+    assert_eq!(json!([Value::from_iter(states), state["notes"]]), json!([expected, []]));
+    assert_eq!(task(&state, "worker")["calls"], json!([]));
     for (name, variable, ticks, holder) in
         [("left", "sensors[1].lock", 2, "right"), ("right", "bus", 4, "left")]
     {
@@ -34,7 +43,9 @@ fn check(board: Board, options: &str) -> Option<Guest> {
     }
     let poller = task(&state, "poller");
     assert_eq!(json!([poller["calls"][0]["details"], poller["mutex"]]), json!([{"object": "data"}, null]));
-    // This task has the address of one that has run.
+    // `again` has the address of a task that has run, and has ended with a mutex.
+    let abandoned = &task(&state, "orphan")["mutex"];
+    assert_eq!(json!([abandoned["name"], abandoned["holder"]]), json!(["spare", null]));
     assert_eq!(
         json!([task(&state, "again")["last_ran"], task(&state, "again")["backtrace"]]),
         json!([null, []])
@@ -60,7 +71,7 @@ fn waits_on_the_builtin_machine() {
     for at in (stop..stop + 80).step_by(4) {
         let state = guest.state(&format!("--at {at} --tasks"));
         assert_eq!(state["task"]["name"] == "spinner", at == stop);
-        assert!(functions(task(&state, "spinner")).ends_with(&["yield", "spinner"]), "{state}");
+        assert!(functions(task(&state, "spinner")).ends_with(&["vPortYield", "spinner"]), "{state}");
         assert!(!functions(task(&state, "boss")).contains(&"spinner"), "{state}");
     }
     let before = guest.state(&format!("--at {} --tasks", task(&state, "right")["calls"][0]["icount"]));
@@ -70,6 +81,21 @@ fn waits_on_the_builtin_machine() {
     );
     assert!(guest.index().len() > 5);
     assert_eq!(guest.state("--tasks")["tasks"], state["tasks"]);
+}
+
+#[test]
+fn a_parked_cpu_runs_no_task() {
+    let Some(guest) = Guest::new(BUILTIN) else { return };
+    let park =
+        r#"if (({ long id; __asm__ volatile("csrr %0, mhartid" : "=r"(id)); id; })) for (;;) __asm__("wfi")"#;
+    let source = std::fs::read_to_string(sources("waits.c")).unwrap();
+    guest.write("main.c", &source.replace("void run(void)", "KEPT void boot(void)"));
+    guest.write("main.c", &format!("{}\nvoid run(void) {{ {park}; boot(); }}", guest.read("main.c")));
+    guest.build_kernel("main.c");
+    guest.heddle("record builtin --name guest --harts 2 --timeout 60s --kernel guest.elf").expect(0);
+    let state = guest.state("--tasks");
+    assert_eq!(task(&state, "boss")["cpu"], 0);
+    assert!(functions(task(&state, "boss")).ends_with(&["hung", "boss"]), "{state}");
 }
 
 #[test]

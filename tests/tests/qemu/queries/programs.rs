@@ -164,7 +164,6 @@ impl Boot {
         assert_eq!(printed.expect(0).json()["values"], json!({"libentry_total": 3, "pid": pid(2)}));
         let printed = self.heddle(&format!("state boot --at {} --print *entry", reached[0]["icount"]));
         assert_eq!(printed.expect(0).json()["values"]["*entry"], 4);
-        self.check_hang();
 
         let dump = self.heddle(&format!("dump boot --at {crash} --to core")).expect(0).json();
         let arguments = dump["gdb_arguments"].to_string();
@@ -192,7 +191,11 @@ fn programs_on_x86_64_with_isolated_page_tables() {
 #[test]
 fn programs_on_the_builtin_machine() {
     let machine = "builtin --bios guest/fw_dynamic.bin --kernel guest/Image --initrd initrd --append";
-    Boot::record("riscv64-linux-gnu-", "guests/riscv", machine, "console=ttyS0").iter().for_each(Boot::check);
+    let Some(boot) = Boot::record("riscv64-linux-gnu-", "guests/riscv", machine, "console=ttyS0") else {
+        return;
+    };
+    boot.check();
+    boot.check_hang();
 }
 
 #[test]
@@ -202,14 +205,16 @@ fn programs_on_aarch64() {
     let machine = format!(
         "qemu -- qemu-system-aarch64 -M virt -cpu cortex-a76 -m 256 {QEMU} -kernel guest/kernel -append"
     );
-    Boot::record("aarch64-linux-gnu-", "guests/arm64", &machine, "kpti=1").iter().for_each(Boot::check);
+    let Some(boot) = Boot::record("aarch64-linux-gnu-", "guests/arm64", &machine, "kpti=1") else { return };
+    boot.check();
+    boot.check_hang();
 }
 
 #[test]
 fn tasks_agree_with_ps_and_with_drgn_on_a_dump() {
     const LIST: &str = "for task in for_each_task(): print(task.pid.value_(), task.comm.string_().decode())";
     heddle_tests::only_if_full!();
-    let Some(boot) = Boot::on_x86_64("-smp 2", "") else { return };
+    let Some(boot) = Boot::on_x86_64("-smp 2", "pti=on") else { return };
     let at = &boot.query("syscalls exit_group --process ps")[0]["icount"];
     let listed = boot.drgn(&at.to_string(), LIST);
     // /proc adds the latest work to the name of a kworker.
@@ -219,5 +224,6 @@ fn tasks_agree_with_ps_and_with_drgn_on_a_dump() {
     );
     assert!(listed.len() > 20);
     assert_eq!(listed, boot.printed("@ps ")[1..].iter().map(|words| task(words[0], words[1])).collect());
+    boot.check_hang();
     boot.check_backtraces();
 }

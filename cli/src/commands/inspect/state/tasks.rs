@@ -31,7 +31,7 @@ struct TaskView<'a> {
     /// and its arguments as the `values` and `details` of a [hit](#query-hit).
     calls: Vec<CallView<'a>>,
     /// The mutex for which the task waits, with its `address` and `name`. Its `holder` is a [task](#task), or `null` if
-    /// that no longer exists.
+    /// that has ended or is in another process.
     mutex: Option<&'a AwaitedMutex>,
     /// The frames of the stack, innermost first.
     backtrace: &'a [Frame],
@@ -82,7 +82,7 @@ pub(super) fn text(list: &TaskList, has_several_cpus: bool) -> String {
             text +=
                 &format!("  in {}({}) since {}\n", plain(function), values_text(arguments), grouped(*icount));
         }
-        text.extend(status.mutex.iter().map(|mutex| format!("  {}\n", waits_for(mutex))));
+        text.extend(status.mutex.iter().map(|mutex| format!("  {}\n", waits_for(&status.task, mutex))));
         // Most threads of Linux itself wait in a few places.
         let is_plain = status.task.pid.is_some() && status.calls.is_empty() && !status.backtrace.is_empty();
         let code = Vec::from_iter(status.backtrace.iter().map(|frame| frame.pc));
@@ -95,7 +95,12 @@ pub(super) fn text(list: &TaskList, has_several_cpus: bool) -> String {
     for cycle in list.cycles() {
         text += "\ncycle, which is a deadlock unless a wait times out or is interrupted:\n";
         for status in cycle {
-            text.extend(status.mutex.iter().map(|mutex| format!("  {} {}\n", status.task, waits_for(mutex))));
+            text.extend(
+                status
+                    .mutex
+                    .iter()
+                    .map(|mutex| format!("  {} {}\n", status.task, waits_for(&status.task, mutex))),
+            );
         }
     }
     text
@@ -116,8 +121,14 @@ fn headline(status: &TaskStatus, has_several_cpus: bool) -> String {
     }
 }
 
-fn waits_for(AwaitedMutex { address, name, holder, .. }: &AwaitedMutex) -> String {
+fn waits_for(waiter: &Task, AwaitedMutex { address, name, holder, .. }: &AwaitedMutex) -> String {
     let mutex = name.as_ref().map_or(address.to_string(), |name| format!("{} ({address})", plain(name)));
-    let holder = holder.as_ref().map_or("a task that no longer exists".into(), Task::to_string);
+    // After a fork, the copy of a mutex names a thread of the parent.
+    let absent = if waiter.pid.is_some() {
+        "a thread that has exited or is in another process"
+    } else {
+        "a deleted task"
+    };
+    let holder = holder.as_ref().map_or(absent.into(), Task::to_string);
     format!("waits for mutex {mutex}, held by {holder}")
 }

@@ -28,6 +28,9 @@ impl Boot {
             ("left", None, Some("right")),
             ("right", Some("accounts[1].lock"), Some("left")),
             ("orphan", Some("abandoned"), None),
+            ("timed", None, Some("right")),
+            ("up", Some("inheriting[1]"), Some("down")),
+            ("down", Some("inheriting[0]"), Some("up")),
         ] {
             let (task, address) = thread(name);
             let mutex = &task["mutex"];
@@ -35,10 +38,7 @@ impl Boot {
                 json!([mutex["address"], mutex["name"], mutex["holder"]["name"]]),
                 json!([address, variable, holder])
             );
-            assert_eq!(
-                [&task["calls"][0]["function"], &task["calls"][0]["values"]["uaddr"]],
-                ["futex", address]
-            );
+            assert_eq!(task["calls"][0]["function"], "futex");
         }
         let line = SOURCE.lines().position(|line| line.contains("lock(second)")).unwrap() + 1;
         let frames = thread("left").0["backtrace"].as_array().unwrap();
@@ -52,11 +52,10 @@ impl Boot {
         for (task, buffer) in readers {
             assert_eq!(task["calls"][0]["values"], json!({"fd": 3, "buf": buffer, "count": 1}));
         }
-        let [cycle] = &state["cycles"].as_array().unwrap()[..] else { panic!("{}", state["cycles"]) };
-        assert_eq!(
-            Vec::from_iter(cycle.as_array().unwrap().iter().map(|task| &task["name"])),
-            ["left", "right"]
-        );
+        let names =
+            |cycle: &Value| json!(Vec::from_iter(cycle.as_array().unwrap().iter().map(|task| &task["name"])));
+        let cycles = Vec::from_iter(state["cycles"].as_array().unwrap().iter().map(names));
+        assert_eq!(cycles, [json!(["left", "right"]), json!(["up", "down"])]);
         assert!(tasks.iter().all(|task| task["name"] != "movable" && task["last_ran"].is_u64()), "{tasks:?}");
     }
 
