@@ -194,9 +194,8 @@ impl History<'_> {
         let mut bounds = bounds_before(row, self.start.unwrap_or(icount).saturating_sub(1));
         if let Some(snapshot) = usable_snapshots(row).find(|snapshot| Some(snapshot.icount) == self.start) {
             bounds = ending_at(bounds, snapshot);
-        } else if manifest.qemu().is_some() && icount + 1 < row.committed_icount {
-            let to_event = self.execution.events_until(icount).await?;
-            bounds = v1::SpanBounds { to_icount: icount, to_event, ..bounds };
+        } else {
+            bounds = self.execution.cut_after(bounds, icount).await?;
         }
         let window = Window { from: 0, before: icount + 1, limit: EVENTS_MAX, keeps_last: true };
         let job = job(Goal::Handlers, window, &self.symbols);

@@ -156,8 +156,13 @@ impl Probe {
         // An early hit may yet move back by one instruction.
         (self.wants_hits() && (self.window.from..=self.window.before).contains(&hit.icount)).then_some(())?;
         let running = Load { icount: hit.icount, address: hit.code(), shift: hit.pc_shift };
-        let guest =
-            &mut Process { guest, programs: &self.plan.symbols.table.programs, running, loads: &self.loads };
+        let guest = &mut Process {
+            guest,
+            tasks: self.plan.tasks.as_deref(),
+            programs: &self.plan.symbols.table.programs,
+            running,
+            loads: &self.loads,
+        };
         // Other processes have their own data at the addresses of a program's variable.
         if let Some((address, bytes)) =
             self.plan.variable.filter(|_| matches!(hit.kind, Kind::Read | Kind::Write) && hit.related == 0)

@@ -68,8 +68,15 @@ pub async fn resolve(
     let find = move |machine: &mut dyn PausedMachine| {
         let guest = &mut *machine.guest_on(at.cpu, None)?;
         let running = Load { icount: at.icount, address: u64::MAX, shift: 0 };
-        Ok(Process { guest, programs: &symbols.table.programs, running, loads: &loads }
-            .loaded_address(address))
+        let tasks = symbols.tasks();
+        Ok(Process {
+            guest,
+            tasks: tasks.as_deref(),
+            programs: &symbols.table.programs,
+            running,
+            loads: &loads,
+        }
+        .loaded_address(address))
     };
     let loaded = execution.pause(at.icount, find).await?;
     let absent = || {

@@ -45,8 +45,10 @@ pub enum TaskState {
     Running,
     /// The task needs only a CPU.
     Ready,
-    /// The task is blocked, asleep or suspended.
+    /// The task is blocked or asleep.
     Waiting,
+    /// The task has been suspended, or stopped by a signal or a debugger.
+    Suspended,
     /// The task has ended, but the kernel still lists it.
     Exited,
 }
@@ -92,6 +94,13 @@ impl TaskList {
             cycles.extend(first.map(|first| path.split_off(first)));
         }
         cycles
+    }
+}
+
+impl TaskState {
+    /// Returns whether the task needs more than a CPU to continue.
+    pub fn is_blocked(self) -> bool {
+        matches!(self, TaskState::Waiting | TaskState::Suspended)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Gives each Linux program or library its range in the symbol table, and finds it in the memory of a process.
 
 use crate::architecture::Architecture;
+use crate::tasks::Tasks;
 use crate::value::{Guest, Register, Value};
 use elf::endian::AnyEndian;
 use elf::section::SectionHeader;
@@ -68,6 +69,8 @@ pub struct Process<'a> {
     pub guest: &'a mut dyn Guest,
     /// The guest's programs.
     pub programs: &'a Programs,
+    /// The guest's tasks, if they are known.
+    pub tasks: Option<&'a Tasks>,
     /// The current instruction.
     pub running: Load,
     /// The loads of the recording, in order.
@@ -251,6 +254,8 @@ impl Guest for Process<'_> {
         let Some(program) = self.programs.at(address) else { return Some(address) };
         let shift = match program.addresses.contains(&self.running.address) {
             true => self.running.shift,
+            // A thread of the kernel borrows the page table of whichever process ran before it.
+            false if self.tasks.is_some_and(|tasks| tasks.lacks_process(self.guest)) => return None,
             false => program.find(self.guest, self.loads, self.running.icount)?,
         };
         if let Some((variable, entry)) = program.export_at(address)

@@ -33,6 +33,7 @@ pub(crate) struct Linux {
     pub tgid: u64,
     pub pid: u64,
     pub group_leader: u64,
+    pub mm: Option<u64>,
     /// The addresses of `__switch_to(prev, next)` and `__set_task_comm(task, name, is_exec)`.
     pub switch: Option<u64>,
     pub rename: Option<u64>,
@@ -76,6 +77,12 @@ impl Tasks {
     /// Returns the address of the task that a CPU is running, or 0.
     pub fn running_address(&self, guest: &mut dyn Guest) -> Read<u64> {
         Ok(self.current.integer(guest)? as u64)
+    }
+
+    /// Returns whether a CPU runs a task of Linux that has no memory of its own.
+    pub(crate) fn lacks_process(&self, guest: &mut dyn Guest) -> bool {
+        let Kernel::Linux(Linux { mm: Some(mm), .. }) = self.kernel else { return false };
+        self.running_address(guest).and_then(|task| Value::Memory(task).skip(mm).unsigned(8, guest)) == Ok(0)
     }
 
     /// Describes an address in the running process of Linux 6.1 or later.

@@ -27,6 +27,8 @@ const GUESSED_FRAMES_MAX: usize = 16;
 /// The number of words above the stack pointer that such a scan reads.
 const SCANNED_WORDS_MAX: u64 = 1024;
 const REGISTERS: usize = 33;
+/// The functions of a Linux program above which there is only startup code.
+const THREAD_ROOTS: [&str; 4] = ["main", "start_thread", "__libc_start_main", "_start"];
 
 /// The registers of a CPU, or of one frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -190,6 +192,13 @@ struct Unwinder<'a> {
 }
 
 impl Symbols {
+    /// Returns whether an address lies in code of a Linux program that has no unwind table.
+    fn is_bare_program(&self, address: u64) -> bool {
+        self.has_running_linux()
+            && self.programs.at(address).is_some()
+            && self.file_at(address).is_some_and(|(file, address)| file.unwind_row(address).is_none())
+    }
+
     /// Returns the frames of a CPU's stack.
     pub fn backtrace(&self, mut cpu: Cpu, stack: &mut dyn Stack) -> Backtrace {
         let mut unwinder = Unwinder {
@@ -253,8 +262,10 @@ impl Symbols {
             // After reliable frames, this is usually startup code, above which the stack holds only stale data.
             let may_be_program =
                 self.programs.pages.may_contain(pc) || (is_innermost && unwinder.is_wild(pc));
-            let lacks_tables =
-                function.map_or(may_be_program && !has_program, |function| function.module.is_some());
+            let lacks_tables = function.map_or(may_be_program && !has_program, |function| {
+                // On RISC-V, compilers long gave the C library no tables.
+                function.module.is_some() || (self.is_bare_program(address) && !found.has_any(&THREAD_ROOTS))
+            });
             has_program |= self.programs.at(address).is_some();
             if step.is_none() && (!has_unwound || lacks_tables) {
                 unwinder.scan(&cpu, u64::MAX, &mut found);

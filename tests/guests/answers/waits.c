@@ -20,7 +20,7 @@ struct { struct { task *current; } cpus[1]; } _kernel;
 
 static void set_state(task *t, int state, queue *on) {
     t->base.pended_on = on;
-    t->base.thread_state = state == BLOCKED ? 2 : state == DEAD ? 8 : 128;
+    t->base.thread_state = state == BLOCKED ? (on ? 2 : 16) : state == DEAD ? 8 : 128;
 }
 KEPT void z_setup_new_thread(task *new_thread) { set_state(new_thread, READY, 0); }
 #define announce z_setup_new_thread
@@ -160,7 +160,7 @@ KEPT void hung(void) { finish(); }
 
 KEPT void boss(void) {
     for (int round = 0; round < 4; round++) {
-        for (volatile unsigned i = 0; i < 50000; i++) {}
+        for (volatile unsigned i = 0; i < 500000; i++) {}
         yield();
     }
     create(5, "again", brief);

@@ -95,7 +95,7 @@ impl Plan {
         let programs = &symbols.table.programs;
         let tasks = match request.process {
             Some(_) => Some(globals.tasks().map_err(|error| QueryError::Invalid(error.to_string()))?),
-            None => request.backtrace.then(|| globals.tasks().ok()).flatten(),
+            None => (request.backtrace || !programs.pages.is_empty()).then(|| globals.tasks().ok()).flatten(),
         };
         if symbols.table.has_running_linux()
             && drafts

@@ -62,7 +62,9 @@ pub(super) fn evaluate(
     {
         return Ok(None);
     }
-    let guest = &mut Process { guest, programs, running, loads: loads.unwrap_or_default() };
+    let tasks = globals.tasks().ok();
+    let guest =
+        &mut Process { guest, tasks: tasks.as_deref(), programs, running, loads: loads.unwrap_or_default() };
     let values = texts.into_iter().zip(expressions).map(|(name, expression)| NamedValue {
         name: name.into(),
         text: expression.format(guest),

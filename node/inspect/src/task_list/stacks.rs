@@ -1,7 +1,7 @@
 //! Unwinds the stack of each task at its last stop.
 
 use crate::backtrace;
-use crate::bounds::{bounds_before, bounds_until};
+use crate::bounds::{bounds_before, bounds_from};
 use crate::execution::Execution;
 use crate::guest_symbols::GuestSymbols;
 use crate::hit_file::HitFile;
@@ -85,7 +85,7 @@ pub(super) async fn unwind(
             // During a switch, the CPU still has the trap, the stack or the page table of another task.
             let is_switching = if is_rtos {
                 let is_previous = |(other, other_root)| {
-                    other != task
+                    ![task, 0].contains(&other)
                         && (stack.backtrace.handler.is_some() || (root.is_some() && other_root == root))
                 };
                 previous.is_some_and(is_previous)
@@ -165,7 +165,8 @@ async fn open_traps(
     let Some(last) = stacks.iter().map(|stack| stack.stop.icount).max() else { return Ok(open) };
     let from = stacks.iter().map(|stack| stack.stop.since).min().unwrap_or(0);
     let job = job(Goal::Handlers, Window { from, before: last + 1, ..Window::ALL }, symbols);
-    let file = HitFile::new(observe(execution, bounds_until(&execution.row, last), job).await?.hits)?;
+    let bounds = execution.cut_after(bounds_from(None), last).await?;
+    let file = HitFile::new(observe(execution, bounds, job).await?.hits)?;
     for done in (0..file.count).step_by(HITS_PER_ANSWER) {
         for event in file.read(done, false)? {
             let cpu = u32::from(event.cpu);

@@ -39,7 +39,8 @@ impl Lister {
             let mut status = self.status(task, guest);
             self.name_files(&mut status, guest);
             let calls = self.open_calls(task.address.0, status.state);
-            let is_waiting = self.scheduler.kernel.state(task.address.0, guest) == Ok(TaskState::Waiting);
+            let is_waiting =
+                self.scheduler.kernel.state(task.address.0, guest).is_ok_and(TaskState::is_blocked);
             let table = self.scheduler.kernel.page_table(task.address.0, guest);
             let guest: &mut dyn Guest =
                 if self.scheduler.tasks.is_rtos() { guest } else { &mut InProcess { guest, table } };
@@ -80,6 +81,9 @@ impl Lister {
         list.notes.extend(hidden.map(|cpu| {
             format!("cpu {cpu} is outside the kernel here, so its task is shown where it stopped before")
         }));
+        if list.tasks.is_empty() {
+            list.notes.push("the kernel has not created any task at this position".into());
+        }
         if self.history.lacks_calls {
             list.notes
                 .push("this emulator does not show the arguments of some calls, so none are listed".into());
@@ -185,7 +189,7 @@ impl Lister {
             // A function that ends with a call of another has no frame.
             let is_kernel =
                 callee.function.as_ref().is_some_and(|name| self.scheduler.kernel.continues_call(name));
-            let has_jumped = is_kernel && state == Some(TaskState::Waiting) && latest == Some(*icount);
+            let has_jumped = is_kernel && state.is_some_and(TaskState::is_blocked) && latest == Some(*icount);
             let is_open = call.is_syscall || (!caller.guessed && (has_frame || has_jumped));
             (is_open && *icount < self.icount).then_some(entry)
         });

@@ -105,8 +105,15 @@ impl PausedMachine for Paused {
         {
             target.architecture = Architecture::Arm;
         }
+        let memory = self.visible_memory()?;
         let ask = move |command| match command {
             Command::Read { address, is_virtual } => {
+                let physical =
+                    if is_virtual { self.translate(address).ok_or(Reply::Untranslated)? } else { address };
+                // The monitor would also read the registers of a device.
+                if !memory.iter().any(|range| range.contains(&physical)) {
+                    return Err(Reply::Absent);
+                }
                 self.read_directly(address, PIECE_BYTES as u64, is_virtual).or(Err(Reply::Untranslated))
             }
             _ => self.register(command).ok_or(Reply::Absent),
@@ -157,6 +164,20 @@ impl PausedMachine for Paused {
 }
 
 impl Paused {
+    /// Returns the RAM and ROM in any address space of the selected CPU.
+    fn visible_memory(&mut self) -> Result<Vec<RangeInclusive<u64>>> {
+        let tree = self.stepper.hmp("info mtree -f")?;
+        let cpu = self.stepper.cpu();
+        let spaces = ["memory".into(), format!("cpu-memory-{cpu}"), format!("cpu-secure-memory-{cpu}")];
+        Ok(spaces.iter().flat_map(|space| memory_ranges(&tree, space)).collect())
+    }
+
+    /// Returns the physical address for a virtual one, if the selected CPU can access it.
+    fn translate(&mut self, address: u64) -> Option<u64> {
+        let reply = self.stepper.hmp(&format!("gva2gpa {address:#x}")).ok()?;
+        u64::from_str_radix(reply.trim().strip_prefix("gpa: ")?.trim_start_matches("0x"), 16).ok()
+    }
+
     /// Reads the register that a command asks for.
     fn register(&mut self, command: Command) -> Option<Vec<u8>> {
         // Connecting makes QEMU save a snapshot, so it waits until a register is needed.

@@ -5,7 +5,7 @@ use crate::object::Object;
 use crate::scope::Globals;
 use crate::tasks::Read;
 use crate::types::{Namespace, Type};
-use crate::value::{Guest, Missing};
+use crate::value::{Guest, Missing, Value};
 use heddle_proto::query::task_list::TaskState;
 
 const BLOCKING: [&str; 20] = [
@@ -30,7 +30,8 @@ const BLOCKING: [&str; 20] = [
     "xTaskNotifyWait",
     "xTaskPeriodicDelay",
 ];
-const WAITING_LISTS: [&str; 3] = ["xDelayedTaskList1", "xDelayedTaskList2", "xSuspendedTaskList"];
+const DELAYED_LISTS: [&str; 2] = ["xDelayedTaskList1", "xDelayedTaskList2"];
+const WAITING_NOTIFICATION: u8 = 1;
 const PRIORITIES_MAX: u64 = 1024;
 const QUEUE: &str = "QueueDefinition";
 const STATE_LIST: &str = "xStateListItem.pxContainer|pvContainer";
@@ -40,8 +41,10 @@ pub(super) struct FreeRtos {
     task: Type,
     queue: Option<Type>,
     ready: Vec<Object>,
-    waiting: Vec<Object>,
-    /// The tasks that an interrupt has woken while the scheduler is suspended. They are in a waiting list too.
+    delayed: Vec<Object>,
+    /// The tasks that are suspended, or wait without a timeout.
+    suspended: Option<Object>,
+    /// The tasks that an interrupt has woken while the scheduler is suspended. They are in another list too.
     pending: Option<Object>,
     /// The tasks whose memory the idle task has yet to free.
     terminated: Option<Object>,
@@ -58,7 +61,8 @@ impl FreeRtos {
             task,
             queue: globals.find_type(Namespace::Tag, QUEUE),
             ready: ready.unwrap_or_default(),
-            waiting: WAITING_LISTS.into_iter().filter_map(|name| globals.object(name)).collect(),
+            suspended: globals.object("xSuspendedTaskList"),
+            delayed: DELAYED_LISTS.into_iter().filter_map(|name| globals.object(name)).collect(),
             pending: globals.object("xPendingReadyList"),
             terminated: globals.object("xTasksWaitingTermination"),
             count: globals.object("uxCurrentNumberOfTasks"),
@@ -86,7 +90,7 @@ impl Kernel for FreeRtos {
     fn list(&self, running: u64, guest: &mut dyn Guest) -> Option<Listing> {
         let item = self.task.at(0).field("xStateListItem").ok().filter(|_| !self.ready.is_empty())?;
         let mut listing = Listing::new();
-        for list in self.ready.iter().chain(&self.waiting).chain(&self.terminated) {
+        for list in self.ready.iter().chain(&self.delayed).chain(&self.suspended).chain(&self.terminated) {
             let end = list.field("xListEnd").ok()?;
             // The lists are zero until the first task is created.
             let first = end.number("pxNext", guest).map(|first| if first == 0 { end.address } else { first });
@@ -106,7 +110,10 @@ impl Kernel for FreeRtos {
         let is_among = |lists: &[Object], address| lists.iter().any(|one| one.address == address);
         if is_among(&self.ready, list) || is_among(self.pending.as_slice(), event_list) {
             Ok(TaskState::Ready)
-        } else if is_among(&self.waiting, list) {
+        } else if is_among(self.suspended.as_slice(), list) {
+            let is_waiting = event_list != 0 || awaits_notification(&task, guest);
+            Ok(if is_waiting { TaskState::Waiting } else { TaskState::Suspended })
+        } else if is_among(&self.delayed, list) {
             Ok(TaskState::Waiting)
         } else if is_among(self.terminated.as_slice(), list) {
             Ok(TaskState::Exited)
@@ -132,4 +139,11 @@ impl Kernel for FreeRtos {
             holder: Some(holder.filter(|holder| *holder != 0)?),
         })
     }
+}
+
+/// Checks a task's notification states, of which there was only one before version 10.4.
+fn awaits_notification(task: &Object, guest: &mut dyn Guest) -> bool {
+    let Ok(states) = task.field("ucNotifyState") else { return false };
+    let states = Value::Memory(states.address).string(states.ty.bytes().unwrap_or(0), false, guest);
+    states.is_ok_and(|states| states.contains(&WAITING_NOTIFICATION))
 }

@@ -46,6 +46,8 @@ const BLOCKING: [&str; 11] = [
 ];
 /// The maximum number of a task's ancestors.
 const GENERATIONS_MAX: usize = 4096;
+/// The bits of a task's state for a stop by a signal and by a debugger.
+const STOPPED: u64 = 4 | 8;
 /// The flags in the `owner` of a lock. In a read-write semaphore, the lowest means that readers hold it.
 const OWNER_FLAGS: u64 = 7;
 const READER_OWNED: u64 = 1;
@@ -139,9 +141,9 @@ impl Linux {
         let word = field(0)?;
         let tid = if futex.inherits_priority() { word & FUTEX_TID } else { field(8)? };
         let has_users = field(12).is_some_and(|users| users > 0);
-        if tid == 0
-            || !(futex.inherits_priority() || [FUTEX_WAIT, FUTEX_WAIT_BITSET].contains(&futex.operation))
-        {
+        let waits_for_word =
+            [FUTEX_WAIT, FUTEX_WAIT_BITSET].contains(&futex.operation) && futex.expected != 0;
+        if tid == 0 || !(futex.inherits_priority() || waits_for_word) {
             return None;
         }
         let holder = self.find_thread(tid, futex.is_private, waiter, guest);
@@ -256,6 +258,7 @@ impl Kernel for Linux {
         Ok(match self.task.at(task).number("__state|state", guest)? {
             _ if self.is_exiting(task, guest)? => TaskState::Exited,
             0 => TaskState::Ready,
+            bits if bits & STOPPED != 0 => TaskState::Suspended,
             _ => TaskState::Waiting,
         })
     }

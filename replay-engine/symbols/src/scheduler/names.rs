@@ -3,7 +3,7 @@
 use crate::expression::Expression;
 use crate::scope::{Globals, Scope};
 use crate::symbol::{Symbol, SymbolKind};
-use crate::types::{DEPTH_MAX, Type};
+use crate::types::Type;
 use crate::value::{Guest, Value};
 use heddle_observe::code_pages::{PAGE, is_user_address};
 use heddle_proto::query::Frame;
@@ -13,6 +13,8 @@ use std::collections::HashMap;
 /// The structure of glibc's `pthread_mutex_t`, and the fields that wrap it in C and in C++.
 pub(super) const PTHREAD_MUTEX: &str = "__pthread_mutex_s";
 const WRAPPERS: [&str; 2] = [".__data", "._M_mutex"];
+/// The maximum number of parts of one variable that a search enters.
+const VISITS_MAX: u32 = 256;
 /// The size of the largest variable that is searched for pointers.
 const VARIABLE_BYTES_MAX: u64 = 4096;
 
@@ -123,31 +125,31 @@ impl<'a> ObjectNames<'a> {
     }
 
     fn path(&self, variable: &Symbol, offset: u64, is_wanted: &dyn Fn(&Type) -> bool) -> Option<String> {
-        let fields = path(&self.globals.type_of(variable), offset, is_wanted, 0)?;
+        let fields = path(&self.globals.type_of(variable), offset, is_wanted, &mut { VISITS_MAX })?;
         // GCC numbers the static variables of functions.
         Some(format!("{}{fields}", variable.name().split('.').next()?))
     }
 }
 
 /// Returns the fields and indices that lead from a type to its outermost wanted part at an offset.
-fn path(ty: &Type, offset: u64, is_wanted: &dyn Fn(&Type) -> bool, depth: u32) -> Option<String> {
+fn path(ty: &Type, offset: u64, is_wanted: &dyn Fn(&Type) -> bool, visits_left: &mut u32) -> Option<String> {
     if offset == 0 && is_wanted(ty) {
         return Some(String::new());
     }
-    if depth >= DEPTH_MAX || offset >= ty.bytes()? {
+    if offset >= ty.bytes()? {
         return None;
     }
+    *visits_left = visits_left.checked_sub(1)?;
     if let Type::Array { element, .. } = ty {
         let bytes = element.bytes()?;
-        return Some(format!("[{}]{}", offset / bytes, path(element, offset % bytes, is_wanted, depth + 1)?));
+        return Some(format!(
+            "[{}]{}",
+            offset / bytes,
+            path(element, offset % bytes, is_wanted, visits_left)?
+        ));
     }
-    // Only the largest member of a union is searched, which bounds the work.
-    let fields = ty.fields().into_iter().rev().filter(|field| {
-        offset
-            .checked_sub(field.offset_bits / 8)
-            .zip(field.ty.bytes())
-            .is_some_and(|(within, bytes)| within < bytes)
-    });
-    let field = fields.max_by_key(|field| field.ty.bytes())?;
-    Some(format!(".{}{}", field.name, path(&field.ty, offset - field.offset_bits / 8, is_wanted, depth + 1)?))
+    ty.fields().into_iter().find_map(|field| {
+        let within = offset.checked_sub(field.offset_bits / 8)?;
+        Some(format!(".{}{}", field.name, path(&field.ty, within, is_wanted, visits_left)?))
+    })
 }

@@ -48,8 +48,9 @@ const LOCK: &str = "z_impl_k_mutex_lock";
 const MUTEX: &str = "k_mutex";
 /// The bits of `thread_state` for a placeholder and for a dead thread.
 const GONE: u64 = 1 << 0 | 1 << 3;
-/// The bits for a thread that is pending, sleeping or not started, and suspended.
-const BLOCKED: u64 = 1 << 1 | 1 << 2 | 1 << 4;
+/// The bits for a thread that is pending, and for one that is sleeping or has not started.
+const BLOCKED: u64 = 1 << 1 | 1 << 2;
+const SUSPENDED: u64 = 1 << 4;
 
 pub(super) struct Zephyr {
     thread: Type,
@@ -85,8 +86,14 @@ impl Kernel for Zephyr {
     }
 
     fn state(&self, task: u64, guest: &mut dyn Guest) -> Read<TaskState> {
-        Ok(match self.thread.at(task).number("base.thread_state", guest)? {
+        let thread = self.thread.at(task);
+        Ok(match thread.number("base.thread_state", guest)? {
             bits if bits & GONE != 0 => TaskState::Exited,
+            // Until version 4.0, a sleeping thread was a suspended one with a timeout.
+            bits if bits & SUSPENDED != 0 => match thread.number("base.timeout.node.next", guest) {
+                Ok(1..) => TaskState::Waiting,
+                _ => TaskState::Suspended,
+            },
             bits if bits & BLOCKED != 0 => TaskState::Waiting,
             _ => TaskState::Ready,
         })

@@ -69,6 +69,7 @@ fn of_linux(globals: &Globals) -> Option<Tasks> {
         tgid: field(&task, "tgid")?.start,
         pid: field(&task, "pid")?.start,
         group_leader: field(&task, "group_leader")?.start,
+        mm: field(&task, "mm").map(|mm| mm.start),
         switch: symbols.address_of("__switch_to"),
         rename: symbols.address_of("__set_task_comm"),
         architecture,

@@ -21,7 +21,7 @@ fn check(board: Board, options: &str) -> Option<Guest> {
         ["spinner", "ready"],
         ["again", "ready"],
         ["orphan", "waiting"],
-        ["worker", "waiting"]
+        ["worker", "suspended"]
     ]);
     assert_eq!(json!([Value::from_iter(states), state["notes"]]), json!([expected, []]));
     assert_eq!(task(&state, "worker")["calls"], json!([]));
@@ -100,7 +100,9 @@ fn a_parked_cpu_runs_no_task() {
 
 #[test]
 fn waits_on_cortex_m() {
-    check(CORTEX_M, "");
+    let Some(guest) = check(CORTEX_M, "") else { return };
+    let values = &guest.state("--print *(int*)0x40004010,*(int*)0x70000000,tasks[0].pcTaskName")["values"];
+    assert_eq!(Vec::from_iter(values.as_object().unwrap().values()), ["<unmapped>", "<unmapped>", "boss"]);
 }
 
 #[test]
@@ -110,7 +112,8 @@ fn waits_on_riscv32() {
 
 #[test]
 fn waits_on_aarch64() {
-    check(AARCH64, "-DZEPHYR");
+    let Some(guest) = check(AARCH64, "-DZEPHYR") else { return };
+    assert_eq!(guest.state("--print *(int*)0x9000018")["values"]["*(int*)0x9000018"], "<unmapped>");
 }
 
 #[test]

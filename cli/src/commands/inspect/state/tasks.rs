@@ -21,7 +21,7 @@ pub(super) struct TasksView<'a> {
 struct TaskView<'a> {
     #[serde(flatten)]
     task: &'a Task,
-    /// `running`, `ready`, `waiting` or `exited`, if it is known.
+    /// `running`, `ready`, `waiting`, `suspended` or `exited`, if it is known.
     state: Option<TaskState>,
     /// The CPU on which the task last ran.
     cpu: Option<u32>,
@@ -72,6 +72,7 @@ impl<'a> TasksView<'a> {
 
 /// Formats the tasks and their cycles. Those that wait for a mutex come last, where a terminal still shows them.
 pub(super) fn text(list: &TaskList, has_several_cpus: bool) -> String {
+    let list = &with_distinct_names(list);
     let mut tasks = Vec::from_iter(&list.tasks);
     tasks.sort_by_key(|status| status.mutex.is_some());
     let mut shown: HashMap<Vec<Hex>, &Task> = HashMap::new();
@@ -106,12 +107,31 @@ pub(super) fn text(list: &TaskList, has_several_cpus: bool) -> String {
     text
 }
 
+/// Adds its address to the name of each task that would otherwise look like another.
+fn with_distinct_names(list: &TaskList) -> TaskList {
+    let mut counts: HashMap<String, usize> = HashMap::new();
+    for status in &list.tasks {
+        *counts.entry(status.task.to_string()).or_default() += 1;
+    }
+    let mut list = list.clone();
+    for status in &mut list.tasks {
+        let holder = status.mutex.as_mut().and_then(|mutex| mutex.holder.as_mut());
+        for task in holder.into_iter().chain([&mut status.task]) {
+            if counts.get(&task.to_string()) > Some(&1) {
+                task.name = format!("{} ({})", task.name, task.address);
+            }
+        }
+    }
+    list
+}
+
 fn headline(status: &TaskStatus, has_several_cpus: bool) -> String {
     let cpu = status.cpu.filter(|_| has_several_cpus).map(|cpu| format!(" on cpu {cpu}")).unwrap_or_default();
     let state = match status.state {
         Some(TaskState::Running) => return format!("{}: running{cpu}", status.task),
         Some(TaskState::Ready) => "ready, ",
         Some(TaskState::Waiting) => "waiting, ",
+        Some(TaskState::Suspended) => "suspended, ",
         Some(TaskState::Exited) => "exited, ",
         _ => "",
     };

@@ -46,6 +46,10 @@ impl Boot {
         assert!(frames.iter().any(|frame| frame["module"] == "libc.so.6"), "{frames:?}");
         assert!(thread("hang").0["mutex"].is_null());
 
+        let idle = tasks.iter().find(|task| task["pid"] == 0).unwrap();
+        let print = format!("state boot --at {} --print accounts[0].count", idle["last_ran"]);
+        assert_eq!(self.heddle(&print).expect(0).json()["values"]["accounts[0].count"], "<unmapped>");
+
         let mut readers = ["reader-a", "reader-b"].map(thread);
         readers.sort_by_key(|(task, _)| !task["mutex"].is_null());
         assert_eq!(readers[1].0["mutex"]["holder"]["tid"], readers[0].0["tid"]);
