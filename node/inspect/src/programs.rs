@@ -81,7 +81,8 @@ pub async fn resolve(
     let loaded = execution.pause(at.icount, find).await?;
     let absent = || {
         QueryError::Invalid(format!(
-            "the process that runs at this position has not loaded the program of {memory}"
+            "the task that runs at this position has not loaded the program of {memory}; `heddle state --tasks` shows \
+             when each process last ran"
         ))
     };
     Ok((loaded.ok_or_else(absent)?, bytes))

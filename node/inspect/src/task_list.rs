@@ -51,8 +51,7 @@ async fn list(execution: &Execution, mut icount: u64) -> Result<TaskList> {
         ));
         stacks = stacks::unwind(execution, &symbols, &scheduler, &history, icount).await?;
     }
-    let starts_late = execution.first_icount() > 0;
-    let lister = Lister { symbols, scheduler, history, stacks, icount, starts_late };
+    let lister = Lister { symbols, scheduler, history, stacks, icount };
     let mut list =
         execution.pause(icount, move |machine: &mut dyn PausedMachine| lister.list(machine)).await?;
     list.notes.splice(..0, notes);
@@ -91,7 +90,7 @@ async fn follow(
     let switches = scheduler.tasks.switches().filter(|_| scheduler.tasks.is_rtos());
     let switches = switches.map(|switches| tasks::switches_job(switches, window, symbols));
     let bounds = execution.cut_after(bounds_from(None), icount).await?;
-    let mut history = TaskHistory::new(scheduler.clone(), icount);
+    let mut history = TaskHistory::new(scheduler.clone(), icount, execution.first_icount() > 0);
     for job in calls.into_iter().chain(switches) {
         let state = Probe::of_history(symbols.clone(), history)?;
         let (observed, state) = probe(execution, bounds.clone(), job, Some(state)).await?;

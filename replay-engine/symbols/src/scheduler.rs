@@ -54,6 +54,11 @@ pub trait Kernel: Send + Sync {
     /// Returns the mutex for which a blocked task waits. `guest` shows that task's memory.
     fn mutex(&self, waiter: &Waiter, guest: &mut dyn Guest) -> Option<Mutex>;
 
+    /// Returns the task that holds the mutex of an RTOS at an address.
+    fn holder(&self, _mutex: u64, _guest: &mut dyn Guest) -> Option<u64> {
+        None
+    }
+
     /// Returns whether a blocked task may wait for a mutex that cannot be read.
     fn is_paged_out(&self, _waiter: &Waiter, _guest: &mut dyn Guest) -> bool {
         false
@@ -103,6 +108,8 @@ pub struct Waiter<'a, 'names> {
     pub previous_syscall: Option<&'a Call>,
     /// Its stack.
     pub backtrace: &'a [Frame],
+    /// On Linux, the stack pointer of its program.
+    pub user_sp: Option<u64>,
     /// All tasks.
     pub all: &'a [u64],
     /// The names of the objects that the task sees.

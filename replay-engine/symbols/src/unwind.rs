@@ -15,9 +15,9 @@ use crate::table::Symbols;
 pub use cortex_m::CortexM;
 use cortex_m::is_exception_return;
 use gimli::{CfaRule, RegisterRule};
-use heddle_observe::code_pages::PAGE;
+use heddle_observe::code_pages::{PAGE, is_user_address};
 use heddle_proto::query::{Frame, Hex};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 
 /// The maximum number of frames to unwind. A backtrace omits the outer frames of a deeper stack.
@@ -127,6 +127,11 @@ impl Backtrace {
         Some(lowest..=outer.copied().unwrap_or(u64::MAX))
     }
 
+    /// Returns the stack pointer of a Linux program that has entered the kernel.
+    pub fn user_sp(&self) -> Option<u64> {
+        self.interrupted.as_ref().filter(|cpu| is_user_address(cpu.pc))?.sp()
+    }
+
     /// Returns the CPU's stack pointer.
     pub fn innermost_sp(&self) -> Option<u64> {
         *self.stack_pointers.first()?
@@ -217,6 +222,7 @@ impl Symbols {
         let mut has_unwound = false;
         let mut is_hidden = false;
         let mut has_program = false;
+        let mut programs = BTreeSet::new();
         let mut steps = 0;
         let has_root = loop {
             // A return address may already belong to the next line or the next function.
@@ -262,11 +268,16 @@ impl Symbols {
             // After reliable frames, this is usually startup code, above which the stack holds only stale data.
             let may_be_program =
                 self.programs.pages.may_contain(pc) || (is_innermost && unwinder.is_wild(pc));
-            let lacks_tables = function.map_or(may_be_program && !has_program, |function| {
-                // On RISC-V, compilers long gave the C library no tables.
-                function.module.is_some() || (self.is_bare_program(address) && !found.has_any(&THREAD_ROOTS))
-            });
-            has_program |= self.programs.at(address).is_some();
+            let program = self.programs.at(address).map(|program| program.addresses.start);
+            programs.extend(program);
+            // On RISC-V, compilers long gave the C library no tables.
+            let is_in_bare_library = cpu.architecture == Architecture::Riscv64
+                && programs.len() == 1
+                && self.is_bare_program(address)
+                && !found.has_any(&THREAD_ROOTS);
+            let lacks_tables = is_in_bare_library
+                || function.map_or(may_be_program && !has_program, |function| function.module.is_some());
+            has_program |= program.is_some();
             if step.is_none() && (!has_unwound || lacks_tables) {
                 unwinder.scan(&cpu, u64::MAX, &mut found);
             }

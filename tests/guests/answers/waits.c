@@ -164,6 +164,9 @@ KEPT void boss(void) {
         yield();
     }
     create(5, "again", brief);
+#ifdef RESTARTS
+    yield();
+#endif
     hung();
     progress++;
 }

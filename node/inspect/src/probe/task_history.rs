@@ -10,6 +10,8 @@ use std::sync::Arc;
 pub(crate) struct TaskHistory {
     scheduler: Arc<Scheduler>,
     before: u64,
+    /// Whether the guest ran before the recording starts.
+    starts_late: bool,
     /// The tasks by their addresses.
     pub lives: BTreeMap<u64, Life>,
     /// The task that an RTOS last chose for each CPU, and the icount from which it runs.
@@ -29,9 +31,9 @@ pub(crate) struct TaskHistory {
 pub(crate) struct Life {
     /// The icount at which an RTOS has created the task, if the recording has that.
     pub created: Option<u64>,
-    /// Whether the recording has seen another task at the same address.
+    /// Whether another task of an RTOS may have had the same address before.
     pub is_successor: bool,
-    /// In an RTOS, the objects of all of the task's blocking calls.
+    /// For a successor, the objects that it has asked for while they did not name it as their holder.
     pub objects: BTreeSet<u64>,
     /// The system call before the latest.
     pub previous_syscall: Option<Call>,
@@ -53,10 +55,11 @@ pub(crate) struct Stop {
 
 impl TaskHistory {
     /// Creates a history that ignores the instructions from icount `before` on.
-    pub fn new(scheduler: Arc<Scheduler>, before: u64) -> TaskHistory {
+    pub fn new(scheduler: Arc<Scheduler>, before: u64, starts_late: bool) -> TaskHistory {
         TaskHistory {
             scheduler,
             before,
+            starts_late,
             lives: BTreeMap::new(),
             turns: BTreeMap::new(),
             first_stops: vec![],
@@ -88,7 +91,7 @@ impl TaskHistory {
             Kind::Write => self.lacks_stops |= self.add_switch(stop, guest).is_err(),
             Kind::Point => match self.scheduler.event(hit.pc, guest) {
                 Ok(None) => {}
-                Ok(Some((task, event))) => self.add_event(task, event, stop),
+                Ok(Some((task, event))) => self.add_event(task, event, stop, guest),
                 Err(_) if self.scheduler.is_entry(hit.pc) => self.lacks_stops = true,
                 Err(_) => self.lacks_calls = true,
             },
@@ -109,8 +112,8 @@ impl TaskHistory {
         Ok(())
     }
 
-    fn add_event(&mut self, task: u64, event: TaskEvent, stop: Stop) {
-        let is_successor = self.lives.contains_key(&task);
+    fn add_event(&mut self, task: u64, event: TaskEvent, stop: Stop, guest: &mut dyn Guest) {
+        let is_successor = self.starts_late || self.lives.contains_key(&task);
         let life = self.lives.entry(task).or_default();
         match event {
             TaskEvent::Booted => {
@@ -129,7 +132,11 @@ impl TaskHistory {
             TaskEvent::Called(call) => {
                 // An interrupt of an RTOS may make the same call on another stack. Linux randomizes the depth of its stacks.
                 let sp = if self.scheduler.tasks.is_rtos() { call.return_point.sp } else { 0 };
-                life.objects.extend(call.object().filter(|_| self.scheduler.tasks.is_rtos()));
+                let object =
+                    call.object().filter(|object| life.is_successor && !life.objects.contains(object));
+                life.objects.extend(
+                    object.filter(|object| self.scheduler.kernel.holder(*object, guest) != Some(task)),
+                );
                 let replaced =
                     life.calls.insert(ReturnPoint { sp, ..call.return_point }, (stop.icount, call));
                 if let Some((_, previous)) = replaced.filter(|(_, previous)| previous.is_syscall) {

@@ -20,8 +20,6 @@ pub(super) struct Lister {
     pub history: TaskHistory,
     pub stacks: Stacks,
     pub icount: u64,
-    /// Whether the guest ran before the recording starts.
-    pub starts_late: bool,
 }
 
 impl Lister {
@@ -56,6 +54,11 @@ impl Lister {
                     .get(&task.address.0)
                     .and_then(|life| life.previous_syscall.as_ref()),
                 backtrace: &status.backtrace,
+                user_sp: self
+                    .stacks
+                    .of_tasks
+                    .get(&task.address.0)
+                    .and_then(|stack| stack.backtrace.user_sp()),
                 all: &addresses,
                 names: &names,
             };
@@ -93,8 +96,7 @@ impl Lister {
 
     /// Returns whether a mutex means the task that now has its holder's address, and not an earlier one.
     fn may_hold(&self, task: u64, mutex: u64) -> bool {
-        let is_reused = |life: &&Life| life.is_successor || (self.starts_late && life.created.is_some());
-        let successor = self.history.lives.get(&task).filter(is_reused);
+        let successor = self.history.lives.get(&task).filter(|life| life.is_successor);
         self.history.lacks_calls || successor.is_none_or(|life| life.objects.contains(&mutex))
     }
 

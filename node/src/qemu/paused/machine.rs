@@ -166,7 +166,8 @@ impl PausedMachine for Paused {
 impl Paused {
     /// Returns the RAM and ROM in any address space of the selected CPU.
     fn visible_memory(&mut self) -> Result<Vec<RangeInclusive<u64>>> {
-        let tree = self.stepper.hmp("info mtree -f")?;
+        // RAM behind a protection controller of TrustZone is listed as that device.
+        let tree = self.stepper.hmp("info mtree -f")?.replace("i/o): tz-mpc-upstream", "ram):");
         let cpu = self.stepper.cpu();
         let spaces = ["memory".into(), format!("cpu-memory-{cpu}"), format!("cpu-secure-memory-{cpu}")];
         Ok(spaces.iter().flat_map(|space| memory_ranges(&tree, space)).collect())

@@ -126,18 +126,19 @@ impl Kernel for FreeRtos {
         let queue = self.queue.as_ref()?;
         let list = self.task.at(waiter.task).number(EVENT_LIST, guest).ok()?;
         let queue = queue.at(list.checked_sub(queue.at(0).field("xTasksWaitingToReceive").ok()?.address)?);
-        let mut number = |path| queue.number(path, guest).ok();
         // The list may also be that of an event group, or of the tasks that wait to send.
-        let shape = ["pcHead", "uxLength", "uxItemSize", "uxMessagesWaiting"].map(&mut number);
+        let shape = ["pcHead", "uxLength", "uxItemSize", "uxMessagesWaiting"]
+            .map(|path| queue.number(path, guest).ok());
         if shape != [0, 1, 0, 0].map(Some) {
             return None;
         }
-        let holder = number("u.xSemaphore.xMutexHolder").or_else(|| number("pcTail"));
-        Some(Mutex {
-            address: queue.address,
-            tag: QUEUE,
-            holder: Some(holder.filter(|holder| *holder != 0)?),
-        })
+        Some(Mutex { address: queue.address, tag: QUEUE, holder: Some(self.holder(queue.address, guest)?) })
+    }
+
+    fn holder(&self, mutex: u64, guest: &mut dyn Guest) -> Option<u64> {
+        let queue = self.queue.as_ref()?.at(mutex);
+        let holder = queue.field("u.xSemaphore.xMutexHolder").or_else(|_| queue.field("pcTail")).ok()?;
+        holder.read(guest).ok().filter(|holder| *holder != 0)
     }
 }
 

@@ -58,6 +58,8 @@ const FUTEX_WAIT_BITSET: u64 = 9;
 const FUTEX_LOCK_PI: [u64; 2] = [6, 13];
 const FUTEX_PRIVATE: u64 = 0x80;
 const FUTEX_TID: u64 = 0x3fff_ffff;
+/// The distance from the stack pointer within which glibc keeps the word on which it parks a thread.
+const PARKING_FRAMES_BYTES: u64 = 256;
 /// The lock word of a plain mutex that has waiters.
 const CONTENDED: u64 = 2;
 
@@ -164,15 +166,21 @@ impl Linux {
     /// Returns the mutex with priority inheritance that the kernel has just refused to wait for, because that would close
     /// a cycle or its holder has exited. glibc then puts the thread to sleep forever.
     fn refused_mutex(&self, call: &Call, waiter: &Waiter, guest: &mut dyn Guest) -> Option<Mutex> {
-        let is_parked =
-            |futex: Futex| futex.operation == FUTEX_WAIT_BITSET && futex.expected == 0 && !futex.has_timeout;
         let lock = Futex::of(waiter.previous_syscall?)
             .filter(|lock| lock.inherits_priority() && !lock.has_timeout)?;
         let mutex = self.pthread_mutex(&lock, waiter, guest)?;
-        // A thread that has got the mutex needs another system call to unlock it.
-        let has_failed = mutex.holder != Some(waiter.task) || waiter.is_in(locks_pthread_mutex);
-        (has_failed && (&*call.function == "pause" || Futex::of(call).is_some_and(is_parked)))
-            .then_some(mutex)
+        // Without symbols, the sign is a wait for a zero in the innermost frames, while another thread has the mutex.
+        let is_parked = |futex: Futex| {
+            let is_local =
+                waiter.user_sp.is_some_and(|sp| futex.address.wrapping_sub(sp) < PARKING_FRAMES_BYTES);
+            futex.operation == FUTEX_WAIT_BITSET && futex.expected == 0 && !futex.has_timeout && is_local
+        };
+        let is_refused = match Futex::of(call) {
+            Some(futex) if futex.inherits_priority() || futex.expected != 0 => false,
+            _ if waiter.is_in(locks_pthread_mutex) => true,
+            futex => mutex.holder != Some(waiter.task) && futex.is_some_and(is_parked),
+        };
+        is_refused.then_some(mutex)
     }
 
     /// Finds the thread that has an id in the waiter's PID namespace.

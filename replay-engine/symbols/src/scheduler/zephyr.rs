@@ -91,7 +91,7 @@ impl Kernel for Zephyr {
             bits if bits & GONE != 0 => TaskState::Exited,
             // Until version 4.0, a sleeping thread was a suspended one with a timeout.
             bits if bits & SUSPENDED != 0 => match thread.number("base.timeout.node.next", guest) {
-                Ok(1..) => TaskState::Waiting,
+                Ok(1..) if bits & BLOCKED == 0 => TaskState::Waiting,
                 _ => TaskState::Suspended,
             },
             bits if bits & BLOCKED != 0 => TaskState::Waiting,
@@ -110,7 +110,11 @@ impl Kernel for Zephyr {
                 .call
                 .is_some_and(|call| &*call.function == LOCK && call.object() == Some(mutex.address))
             || waiter.names.has_type(mutex.address, MUTEX);
-        let holder = mutex.number("owner", guest).ok().filter(|owner| is_mutex && *owner != 0)?;
+        let holder = self.holder(mutex.address, guest).filter(|_| is_mutex)?;
         Some(Mutex { address: mutex.address, tag: MUTEX, holder: Some(holder) })
+    }
+
+    fn holder(&self, mutex: u64, guest: &mut dyn Guest) -> Option<u64> {
+        self.mutex.as_ref()?.at(mutex).number("owner", guest).ok().filter(|owner| *owner != 0)
     }
 }

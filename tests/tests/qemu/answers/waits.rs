@@ -84,6 +84,26 @@ fn waits_on_the_builtin_machine() {
 }
 
 #[test]
+fn a_restarted_task_does_not_hold_the_mutex_of_its_predecessor() {
+    let Some(guest) = Guest::new(BUILTIN) else { return };
+    guest.record(&format!("{} -DRESTARTS", sources("waits.c")));
+    let state = guest.state("--tasks");
+    let mutex = &task(&state, "again")["mutex"];
+    assert_eq!(json!([mutex["name"], mutex["holder"]]), json!(["spare", null]));
+}
+
+#[test]
+fn ram_behind_trustzone_is_read() {
+    let qemu = "qemu-system-arm -M mps2-an505 -semihosting -kernel guest.elf";
+    let board = Board { qemu, layout: [0x1000_0000, 0x3800_0000], ..CORTEX_M };
+    let Some(guest) = Guest::running(board, "volatile int total; void run(void) { total = 42; finish(); }")
+    else {
+        return;
+    };
+    assert_eq!(guest.state("--print total")["values"]["total"], 42);
+}
+
+#[test]
 fn a_parked_cpu_runs_no_task() {
     let Some(guest) = Guest::new(BUILTIN) else { return };
     let park =

@@ -200,7 +200,7 @@ fn accepts_placeholders_and_rejects_mistakes() {
         ("heddle serve node --listen HOST:PORT --replica ...", true, true),
         ("heddle record qemu --until-fail ... -- qemu ...", true, true),
         ("heddle COMMAND --help", true, true),
-        ("heddle state boot", false, true),
+        ("heddle dump boot", false, true),
         ("heddle archive", false, true),
         ("heddle replay --spans", false, true),
         ("heddle replay boot --spans N --fast", false, false),
