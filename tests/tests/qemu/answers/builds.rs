@@ -171,3 +171,16 @@ fn qemu_7_without_modules_needs_its_symbol_table() {
     let refused = stripped.heddle(&guest, "query stripped races");
     assert!(refused.code != 0 && refused.err.contains("--enable-modules"), "{}", refused.err);
 }
+
+#[test]
+fn a_stripped_build_lists_the_same_tasks() {
+    let Some(guest) = Guest::new(CORTEX_M) else { return };
+    guest.build_kernel(&sources("waits.c"));
+    let installed = Build::new(root().join("target/qemu10/qemu-system-arm"));
+    let stripped = Build::new(qemu_copy::stripped(&installed.program, guest.dir.path().join("stripped")));
+    installed.record(&guest, "--name guest");
+    let [expected, limited] =
+        [installed, stripped].map(|build| build.ask(&guest, "state guest --tasks").json());
+    assert_eq!(expected["cycles"][0][1]["name"], "right");
+    assert_eq!(limited["tasks"], expected["tasks"]);
+}
