@@ -292,8 +292,7 @@ impl Listing {
                 self.is_complete = false;
                 break;
             };
-            node =
-                next(address).and_then(|next| if seen.len() < LIST_ENTRIES_MAX { Ok(next) } else { Ok(0) });
+            node = next(address).map(|next| if seen.len() < LIST_ENTRIES_MAX { next } else { 0 });
             nodes.extend(node.is_ok().then_some(address));
         }
         nodes

@@ -20,7 +20,7 @@ impl Boot {
         let printed = self.printed("@hang ");
         let thread = |name: &str| {
             let words = printed.iter().find(|words| words[0] == name).unwrap();
-            let task = tasks.iter().find(|task| task["tid"].to_string() == words[1]).unwrap();
+            let task = tasks.iter().find(|task| task["tid"] == words[1].parse::<u32>().unwrap()).unwrap();
             assert_eq!([&task["name"], &task["process"], &task["state"]], [name, "hang", "waiting"]);
             (task, words[2])
         };
