@@ -20,6 +20,15 @@ pub fn bounds_before(row: &v1::RecordingRow, from: u64) -> v1::SpanBounds {
     bounds_from(before.max_by_key(|snapshot| snapshot.icount))
 }
 
+/// Returns bounds from the start of the recording to the first usable snapshot after icount `to`, or else to the end.
+pub(crate) fn bounds_until(row: &v1::RecordingRow, to: u64) -> v1::SpanBounds {
+    let after = usable_snapshots(row).filter(|snapshot| snapshot.icount > to);
+    after
+        .min_by_key(|snapshot| snapshot.icount)
+        .map(|end| ending_at(bounds_from(None), end))
+        .unwrap_or_default()
+}
+
 /// Returns bounds from `snapshot` to the end of the recording, or for the whole recording if `snapshot` is
 /// `None`.
 pub fn bounds_from(snapshot: Option<&v1::SnapshotRow>) -> v1::SpanBounds {

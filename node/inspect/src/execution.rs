@@ -1,7 +1,6 @@
 //! A recorded execution, with the means to replay it.
 
 use crate::board::Board;
-use crate::bounds::{ending_at, usable_snapshots};
 use crate::cache::Cache;
 use crate::guest_symbols::GuestSymbols;
 use crate::guest_symbols::SymbolCache;
@@ -71,20 +70,13 @@ impl Execution {
         Ok(count)
     }
 
-    /// Makes bounds end at `icount` or soon after it, so that a replay does not run to the end of the recording.
+    /// Makes the bounds of a QEMU recording end at `icount`. The built-in machine can end a span only at a snapshot.
     pub(crate) async fn cut_after(&self, bounds: v1::SpanBounds, icount: u64) -> Result<v1::SpanBounds> {
-        if self.manifest.qemu().is_some() && icount + 1 < self.row.committed_icount {
-            return Ok(v1::SpanBounds {
-                to_icount: icount,
-                to_event: self.events_until(icount).await?,
-                ..bounds
-            });
+        if self.manifest.qemu().is_none() || icount + 1 >= self.row.committed_icount {
+            return Ok(bounds);
         }
-        let later = usable_snapshots(&self.row).filter(|snapshot| snapshot.icount > icount);
-        Ok(match later.min_by_key(|snapshot| snapshot.icount) {
-            Some(end) => ending_at(bounds, end),
-            None => bounds,
-        })
+        let to_event = self.events_until(icount).await?;
+        Ok(v1::SpanBounds { to_icount: icount, to_event, to_digest: Default::default(), ..bounds })
     }
 
     /// Replays up to `icount`, and returns what `read` finds there. `read` may block.

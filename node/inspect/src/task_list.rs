@@ -7,7 +7,7 @@
 mod stacks;
 mod status;
 
-use crate::bounds::bounds_from;
+use crate::bounds::bounds_until;
 use crate::cached::cached;
 use crate::error::QueryError;
 use crate::execution::Execution;
@@ -89,7 +89,7 @@ async fn follow(
     let calls = points.map(|points| job(Goal::Points(points), window, symbols));
     let switches = scheduler.tasks.switches().filter(|_| scheduler.tasks.is_rtos());
     let switches = switches.map(|switches| tasks::switches_job(switches, window, symbols));
-    let bounds = execution.cut_after(bounds_from(None), icount).await?;
+    let bounds = execution.cut_after(bounds_until(&execution.row, icount), icount).await?;
     let mut history = TaskHistory::new(scheduler.clone(), icount, execution.first_icount() > 0);
     for job in calls.into_iter().chain(switches) {
         let state = Probe::of_history(symbols.clone(), history)?;

@@ -81,6 +81,7 @@ fn waits_on_the_builtin_machine() {
     );
     assert!(guest.index().len() > 5);
     assert_eq!(guest.state("--tasks")["tasks"], state["tasks"]);
+    assert_eq!(guest.state(&format!("--at {} --tasks", before["icount"]))["tasks"], before["tasks"]);
 }
 
 #[test]
