@@ -23,7 +23,7 @@ use heddle_symbols::Backtrace;
 use std::sync::Arc;
 
 /// The maximum number of nested handlers that a backtrace crosses.
-const NESTING_MAX: usize = 8;
+pub(crate) const NESTING_MAX: usize = 8;
 /// The number of instructions to search for a trap if nothing shows that the CPU is in a handler.
 const SEARCHED_INSTRUCTIONS: u64 = 200_000_000;
 /// The maximum number of events to keep from the history.

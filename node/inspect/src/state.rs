@@ -7,7 +7,6 @@ pub use values::Evaluated;
 
 use crate::cached::cached;
 use crate::execution::Execution;
-use crate::location::{Location, resolve_within};
 use crate::paused::{Internals, MemoryRequest, PausedMachine, Registers, check_hart};
 use crate::{backtrace, programs, symbols, tasks};
 use anyhow::Result;
@@ -69,11 +68,10 @@ pub struct MemoryDump {
     pub bytes: Vec<u8>,
 }
 
-/// Replays a recording up to `location`, and returns the state there.
+/// Replays a recording up to `icount`, which must lie within it, and returns the state there.
 #[boxed]
-pub async fn at(execution: &Execution, location: &Location, request: StateRequest) -> Result<State> {
+pub async fn at(execution: &Execution, icount: u64, request: StateRequest) -> Result<State> {
     request.hart.map(|hart| check_hart(hart, execution.manifest.cpus() as usize)).transpose()?;
-    let icount = resolve_within(execution, location).await?;
     cached(execution, ("state", icount, &request), replay_to(execution, icount, request.clone())).await
 }
 

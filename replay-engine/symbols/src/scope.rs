@@ -159,10 +159,11 @@ impl<'a> Scope<'a> {
 
     /// Returns the names and values of a call's arguments.
     pub(crate) fn arguments(self) -> Vec<(String, Expression)> {
-        let named = |(index, (name, value)): (usize, (String, Expression))| {
-            (if name.is_empty() { format!("arg{index}") } else { name }, value)
-        };
-        self.locals.into_iter().enumerate().map(named).collect()
+        self.locals
+            .into_iter()
+            .enumerate()
+            .map(|(index, (name, value))| (shown_name(&name, index), value))
+            .collect()
     }
 
     /// Returns the instruction set of the code.
@@ -188,7 +189,7 @@ impl<'a> Scope<'a> {
                 continue;
             }
             values.retain(|(outer, _)| outer != name);
-            values.push((if name.is_empty() { format!("arg{index}") } else { name.clone() }, value.clone()));
+            values.push((shown_name(name, index), value.clone()));
         }
         values.extend(built_in("retval"));
         values
@@ -369,6 +370,11 @@ fn argument(parameter: &Entry, ty: &Type, point: &CodePoint, passed: Option<Loca
         Err(Missing::OptimizedOut) => passed(guest),
         found => found,
     }))
+}
+
+/// Names a local, which is an argument without a signature if its name is empty.
+fn shown_name(name: &str, index: usize) -> String {
+    if name.is_empty() { format!("arg{index}") } else { name.into() }
 }
 
 fn is_widened(ty: &Type, point: &CodePoint) -> bool {

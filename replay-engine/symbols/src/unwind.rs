@@ -197,7 +197,7 @@ struct Unwinder<'a> {
 }
 
 impl Symbols {
-    /// Returns whether an address lies in code of a Linux program that has no unwind table.
+    /// Returns whether an address is in a Linux program or library, but no unwind table covers it.
     fn is_bare_program(&self, address: u64) -> bool {
         self.has_running_linux()
             && self.programs.at(address).is_some()
@@ -221,7 +221,6 @@ impl Symbols {
         let mut is_innermost = true;
         let mut has_unwound = false;
         let mut is_hidden = false;
-        let mut has_program = false;
         let mut programs = BTreeSet::new();
         let mut steps = 0;
         let has_root = loop {
@@ -268,8 +267,8 @@ impl Symbols {
             // After reliable frames, this is usually startup code, above which the stack holds only stale data.
             let may_be_program =
                 self.programs.pages.may_contain(pc) || (is_innermost && unwinder.is_wild(pc));
-            let program = self.programs.at(address).map(|program| program.addresses.start);
-            programs.extend(program);
+            let has_program = !programs.is_empty();
+            programs.extend(self.programs.at(address).map(|program| program.addresses.start));
             // On RISC-V, compilers long gave the C library no tables.
             let is_in_bare_library = cpu.architecture == Architecture::Riscv64
                 && programs.len() == 1
@@ -277,7 +276,6 @@ impl Symbols {
                 && !found.has_any(&THREAD_ROOTS);
             let lacks_tables = is_in_bare_library
                 || function.map_or(may_be_program && !has_program, |function| function.module.is_some());
-            has_program |= program.is_some();
             if step.is_none() && (!has_unwound || lacks_tables) {
                 unwinder.scan(&cpu, u64::MAX, &mut found);
             }

@@ -14,7 +14,7 @@ use crate::output::values::{ValuesView, values_text};
 use crate::work::local_replay;
 use anyhow::Result;
 use heddle_inspect::cached::cached;
-use heddle_inspect::location::{Location, resolve_within};
+use heddle_inspect::location::resolve_within;
 use heddle_inspect::paused::{HartSummary, Leaf, MemoryRequest, Register};
 use heddle_inspect::programs::{self, Viewpoint};
 use heddle_inspect::state::views::{MachineState, QemuState, View};
@@ -67,17 +67,17 @@ pub async fn run(cluster: &Cluster, command: State, format: Format) -> Result<u8
     let recording = local_replay::open_with_symbols(cluster, &recording, &command.qemu, &command.symbols)
         .await?
         .inspect(Control::default());
-    let memory = match &command.memory {
-        Some(memory) => Some(memory_request(&recording, memory, &command).await?),
-        None => None,
-    };
     let notes = async { Ok(symbols::load(&recording).await?.notes.clone()) };
     for note in cached(&recording, "notes on the symbols", notes).await? {
         output::eprint_line(format_args!("heddle: note: {}", output::plain(&note)));
     }
     let icount = resolve_within(&recording, &(&command.at).into()).await?;
+    let memory = match &command.memory {
+        Some(memory) => Some(memory_request(&recording, memory, icount, &command).await?),
+        None => None,
+    };
     let request = StateRequest { hart: command.hart, memory, print: command.print.clone() };
-    let mut state = state::at(&recording, &Location::Icount(icount), request).await?;
+    let mut state = state::at(&recording, icount, request).await?;
     let tasks = if command.tasks { Some(task_list::at(&recording, icount).await?) } else { None };
     for note in state.evaluated.notes.iter().chain(tasks.iter().flat_map(|list| &list.notes)) {
         output::eprint_line(format_args!("heddle: note: {}", output::plain(note)));
@@ -102,7 +102,12 @@ pub async fn run(cluster: &Cluster, command: State, format: Format) -> Result<u8
 }
 
 /// Resolves `--memory`. The address of a variable is always virtual.
-async fn memory_request(recording: &Execution, memory: &MemoryRef, command: &State) -> Result<MemoryRequest> {
+async fn memory_request(
+    recording: &Execution,
+    memory: &MemoryRef,
+    icount: u64,
+    command: &State,
+) -> Result<MemoryRequest> {
     if let MemoryRef { base: MemoryBase::Address(address), offset, bytes: Some(bytes) } = *memory {
         return Ok(MemoryRequest {
             address: address.wrapping_add(offset),
@@ -110,7 +115,6 @@ async fn memory_request(recording: &Execution, memory: &MemoryRef, command: &Sta
             is_virtual: command.r#virtual,
         });
     }
-    let icount = resolve_within(recording, &(&command.at).into()).await?;
     let at = Viewpoint { icount, cpu: command.hart.map(|hart| hart as u32) };
     let resolve = async {
         let symbols = symbols::load(recording).await?;

@@ -218,3 +218,8 @@ pub(crate) fn invalid_expression(text: &str, error: &ExpressionError) -> QueryEr
         _ => format!("cannot evaluate `{text}`: {error}"),
     })
 }
+
+/// Returns the error for a guest whose values cannot be read.
+pub(crate) fn unsupported_architecture() -> QueryError {
+    QueryError::Invalid("Heddle reads values only on little-endian x86, Arm and RISC-V".into())
+}

@@ -4,7 +4,7 @@ use crate::board::Board;
 use crate::error::QueryError;
 use crate::execution::Execution;
 use crate::guest_symbols::GuestSymbols;
-use crate::probe::plan::Plan;
+use crate::probe::plan::{Plan, unsupported_architecture};
 use anyhow::{Result, bail};
 use heddle_observe::hits::AccessFilter;
 use heddle_observe::instructions::InstructionSet;
@@ -121,7 +121,7 @@ fn add_plan(
         if !search.needs_values() {
             return Ok(());
         }
-        bail!(QueryError::Invalid("Heddle reads values only on little-endian x86, Arm and RISC-V".into()));
+        bail!(unsupported_architecture());
     };
     let request = search.values.clone().unwrap_or_default();
     let plan =

@@ -1,9 +1,8 @@
 //! Evaluates expressions at the instruction before which a machine is paused.
 
-use crate::error::QueryError;
 use crate::guest_symbols::GuestSymbols;
 use crate::paused::PausedMachine;
-use crate::probe::plan::{check_count, invalid_expression};
+use crate::probe::plan::{check_count, invalid_expression, unsupported_architecture};
 use anyhow::{Context, Result, bail};
 use heddle_observe::code_pages::PAGE;
 use heddle_proto::query::values::NamedValue;
@@ -34,7 +33,7 @@ pub(super) fn evaluate(
     check_count(texts.len())?;
     let table = &symbols.table;
     let Some(architecture) = symbols.architecture.filter(|_| !table.is_big_endian()) else {
-        bail!(QueryError::Invalid("Heddle reads values only on little-endian x86, Arm and RISC-V".into()));
+        bail!(unsupported_architecture());
     };
     let pc = machine.registers().pc;
     let icount = machine.icount();

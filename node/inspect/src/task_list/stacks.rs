@@ -1,6 +1,6 @@
 //! Unwinds the stack of each task at its last stop.
 
-use crate::backtrace;
+use crate::backtrace::{self, NESTING_MAX};
 use crate::bounds::{bounds_before, bounds_from};
 use crate::execution::Execution;
 use crate::guest_symbols::GuestSymbols;
@@ -16,9 +16,6 @@ use heddle_proto::query::HITS_PER_ANSWER;
 use heddle_symbols::{Backtrace, Scheduler};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-
-/// The maximum number of nested traps that a backtrace crosses.
-const NESTING_MAX: usize = 8;
 
 /// The stacks of all tasks that have run.
 #[derive(Default)]

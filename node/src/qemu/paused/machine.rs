@@ -166,7 +166,7 @@ impl PausedMachine for Paused {
 impl Paused {
     /// Returns the RAM and ROM in any address space of the selected CPU.
     fn visible_memory(&mut self) -> Result<Vec<RangeInclusive<u64>>> {
-        // RAM behind a protection controller of TrustZone is listed as that device.
+        // QEMU lists RAM that TrustZone's memory protection controller (MPC) guards as an I/O region.
         let tree = self.stepper.hmp("info mtree -f")?.replace("i/o): tz-mpc-upstream", "ram):");
         let cpu = self.stepper.cpu();
         let spaces = ["memory".into(), format!("cpu-memory-{cpu}"), format!("cpu-secure-memory-{cpu}")];
