@@ -5,4 +5,5 @@ pub mod disk_image;
 pub mod input_file;
 pub(crate) mod replaced_file;
 pub mod replacement;
+pub mod source_files;
 pub mod symbol_files;

@@ -59,6 +59,11 @@ pub struct Exec {
     /// started no guest through a stand-in.
     #[arg(long)]
     pub verify: bool,
+    /// Attach each guest's source files that are in this directory to its kept recordings, for the web UI (repeatable).
+    ///
+    /// This is `heddle symbols --sources` after the last run. If it fails, Heddle only warns.
+    #[arg(long, value_name = "DIR")]
+    pub sources: Vec<PathBuf>,
     /// Also record the guests that the command starts with this QEMU program by its path (repeatable).
     ///
     /// The command then runs in a private mount namespace, where a stand-in takes the program's place. Unless you are

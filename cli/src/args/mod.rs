@@ -344,7 +344,7 @@ pub enum Command {
     ///
     /// Exits with 3 if the replay diverges, and with 4 for a range without instructions.
     Profile(Profile),
-    /// List or attach the symbol files of a recording.
+    /// List or attach the symbol files and sources of a recording.
     ///
     /// Heddle finds the symbols of recorded ELF files and of a running Linux by itself. Attach other files, such as
     /// vmlinux or the ELF file of a raw firmware image. They are stored, exported and archived with the recording.

@@ -171,11 +171,17 @@ pub struct Symbols {
     /// Attach this ELF file, in place of an attached file with the same name (repeatable). Add @ADDRESS if the program
     /// runs at another address than it was linked for.
     ///
-    /// A file that is attached with another address is kept. Without --add or --clear, the command lists the attached
-    /// files.
+    /// A file that is attached with another address is kept. Without options, the command lists the attached files.
     #[arg(long, alias = "symbols", value_name = "FILE")]
     pub add: Vec<String>,
-    /// Detach all symbol files first.
+    /// Attach the guest's source files that are in this directory, for the web UI (repeatable). They replace earlier ones.
+    ///
+    /// The guest may have been built in another directory. Heddle reads only files that the debug information names and
+    /// that have the extension of source code, each up to 16 MiB and together up to 256 MiB. Exits with 4 if a guest has
+    /// none.
+    #[arg(long, value_name = "DIR")]
+    pub sources: Vec<PathBuf>,
+    /// Detach all symbol files and sources first.
     #[arg(long)]
     pub clear: bool,
 }

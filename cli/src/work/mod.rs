@@ -7,4 +7,5 @@ pub(crate) mod locate;
 pub(crate) mod other_release;
 pub(crate) mod queries;
 pub(crate) mod series;
+pub(crate) mod sources;
 pub mod verification;

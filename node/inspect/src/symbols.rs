@@ -9,6 +9,7 @@ use crate::symbol_file::{LocalSymbolFile, attached};
 use anyhow::Result;
 use heddle_link::boxed;
 use heddle_proto::query::{MemoryBase, MemoryRef, SymbolFile, split_file};
+use heddle_proto::question::sources::is_sources;
 use heddle_proto::run::slots;
 use heddle_proto::{Body, CheckpointKind, Hash};
 use heddle_symbols::{
@@ -42,7 +43,7 @@ async fn read(execution: &Execution) -> Result<Arc<GuestSymbols>> {
     let mut notes = vec![];
     // Each file is paired with whether the guest has booted it.
     let mut files = Vec::from_iter(execution.symbol_files.iter().map(|file| (file.clone(), None)));
-    for SymbolFile { image, address } in attached(manifest) {
+    for SymbolFile { image, address } in attached(manifest).filter(|file| !is_sources(file)) {
         match replayer.file(&image).await {
             Ok(bytes) => {
                 files.push((LocalSymbolFile { name: image.name, hash: image.hash, bytes, address }, None))

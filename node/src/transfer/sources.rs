@@ -3,6 +3,7 @@
 //! The paths come from debug information, which is untrusted. So only files with the extension of source code are read,
 //! and an imported path never leads out of its recording's directory.
 
+use crate::files::source_files::read;
 use crate::host::xdg::{BaseDir, heddle_dir};
 use crate::transfer::container::Attachments;
 use anyhow::{Context, Result};
@@ -12,9 +13,6 @@ use std::path::{Component, Path, PathBuf};
 
 /// The start of the name of an attached source file. The path in the debug information follows.
 const PREFIX: &str = "source:";
-const EXTENSIONS: &str =
-    "adb ads asm c c++ cc cpp cxx d def go h h++ hh hpp hxx inc inl ino ipp nim odin pas rs s swift tcc zig";
-const FILE_BYTES_MAX: u64 = 16 << 20;
 /// The directory at which imported relative paths start. Its depth leaves room for paths that start with `..`.
 const WORKING_DIR: &str = "relative paths/_/_/_/_";
 
@@ -35,14 +33,6 @@ pub fn attach(
         }
     }
     left_out
-}
-
-fn read(path: &Path) -> Option<Vec<u8>> {
-    let path = path.canonicalize().ok()?;
-    let extension = path.extension()?.to_str()?.to_lowercase();
-    let metadata = path.metadata().ok()?;
-    let is_source = EXTENSIONS.split(' ').any(|known| known == extension);
-    (is_source && metadata.is_file() && metadata.len() <= FILE_BYTES_MAX).then(|| std::fs::read(path).ok())?
 }
 
 /// Writes the source files among `attachments` into the user's cache. This call blocks.

@@ -1,8 +1,9 @@
 //! Finds the instructions at which a source line starts, in all of a guest's programs.
 
-use crate::dwarf::lines::STARTS_MAX;
+use crate::dwarf::lines::{STARTS_MAX, normalize};
 use crate::table::{LookupError, Symbols};
 use heddle_proto::query::{Frame, Hex};
+use std::collections::{BTreeMap, HashMap};
 
 /// The code of a source line.
 #[derive(Default)]
@@ -14,6 +15,18 @@ pub struct LineCode {
 }
 
 impl Symbols {
+    /// Returns the paths of the source files that have code, each with the MD5 digests that were compiled under that path.
+    /// Clang notes digests, and GCC does not.
+    pub fn source_digests(&self) -> BTreeMap<String, Vec<[u8; 16]>> {
+        let mut digests = HashMap::new();
+        self.files().for_each(|elf| elf.entries.add_digests(&mut digests));
+        let with_digests = |path: String| {
+            let own = digests.get(&normalize(path.as_ref())).cloned().unwrap_or_default();
+            (path, own)
+        };
+        self.source_files().into_iter().map(with_digests).collect()
+    }
+
     /// Finds a line in the source files whose paths end with `file`.
     pub fn find_line(&self, file: &str, line: u32) -> Result<LineCode, LookupError> {
         let mut code = LineCode::default();

@@ -228,7 +228,7 @@ pub(super) const TABLE: &[Entry] = &[
     Entry {
         commands: "exec",
         effective: "--label --strict --smp --sleep --keep --verify --qemu --results --chaos --no-chaos --repeat \
-            --until-fail",
+            --until-fail --sources",
         rules: &[refuse("--output=wide", ALWAYS, "only `heddle get` has more columns")],
     },
     Entry {
@@ -393,7 +393,7 @@ pub(super) const TABLE: &[Entry] = &[
             --lcov-include --lcov-map",
         rules: &[],
     },
-    Entry { commands: "symbols", effective: "--selector --add --clear", rules: &[] },
+    Entry { commands: "symbols", effective: "--selector --add --sources --clear", rules: &[] },
     Entry { commands: "diff", effective: "--symbols --no-races", rules: &[] },
     Entry { commands: "events", effective: "--kind --role --from --to --follow", rules: &[] },
     Entry { commands: "plot", effective: "--out", rules: &[] },

@@ -17,6 +17,7 @@ use crate::work::queries::{self, print_note};
 use anyhow::Result;
 use heddle_proto::RecordingId;
 use heddle_proto::query::{Coverage, HitKind, MemoryBase, SymbolFile};
+use heddle_proto::question::sources::is_sources;
 use heddle_proto::question::{Answer, Match, Query, Question, Subject, TaskFilter};
 use std::collections::HashMap;
 
@@ -114,7 +115,9 @@ async fn ask(
         _ => "no hits".into(),
     };
     let has_files = !symbol_files.is_empty()
-        || recordings.iter().any(|recording| recording.manifest.labels.contains_key(SymbolFile::LABEL));
+        || recordings.iter().any(|recording| {
+            SymbolFile::from_labels(&recording.manifest.labels).iter().any(|file| !is_sources(file))
+        });
     let has_names = matches!(
         search.subject,
         Subject::Accesses { .. } | Subject::Calls(_) | Subject::Line { .. } | Subject::Syscalls(_)

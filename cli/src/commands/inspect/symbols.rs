@@ -1,11 +1,12 @@
-//! `heddle symbols`: lists, attaches and detaches the symbol files of recordings.
+//! `heddle symbols`: lists, attaches and detaches the symbol files and sources of recordings.
 
 use crate::args::{Format, Symbols};
 use crate::catalog::recordings::{self, Recording, name_and_id};
 use crate::catalog::symbols::read_symbol_files;
 use crate::cluster::Cluster;
-use crate::exit::OK;
+use crate::exit::{NOTHING, OK, exit_code};
 use crate::output::{self, plain};
+use crate::work::sources::Sources;
 use anyhow::{Context, Result};
 use heddle_node::files::symbol_files;
 use heddle_proto::query::{Hex, SymbolFile};
@@ -25,6 +26,8 @@ struct FileView {
 /// Changes the attached files if the options say so, and lists them.
 pub async fn run(cluster: &Cluster, command: Symbols, format: Format) -> Result<u8> {
     let added = read_symbol_files(&command.add)?;
+    let mut sources = Sources::new(&command.sources)?;
+    let mut code = OK;
     let mut views = vec![];
     for mut recording in
         recordings::selected_or_named(cluster, command.selector.as_ref(), &command.recording).await?
@@ -45,6 +48,18 @@ pub async fn run(cluster: &Cluster, command: Symbols, format: Format) -> Result<
         }
         symbol_files::attach(&cluster.store, id, &added).await.with_context(|| name.clone())?;
         if command.clear || !added.is_empty() {
+            recording = Recording::from_row(cluster.store.get(id).await?)?;
+        }
+        if let Some(sources) = &mut sources {
+            match sources.attach(cluster, &recording).await.with_context(|| name.clone()) {
+                // The other recordings may have other guests.
+                Err(error) if exit_code(&error) == NOTHING => {
+                    output::error::print(&error);
+                    code = NOTHING;
+                    continue;
+                }
+                attached => attached?,
+            }
             recording = Recording::from_row(cluster.store.get(id).await?)?;
         }
         let files = SymbolFile::from_labels(&recording.manifest.labels);
@@ -69,5 +84,5 @@ pub async fn run(cluster: &Cluster, command: Symbols, format: Format) -> Result<
     if matches!(format, Format::Json | Format::Yaml) {
         output::value(format, &views)?;
     }
-    Ok(OK)
+    Ok(code)
 }

@@ -18,6 +18,7 @@ use crate::stand_in::script::Settings;
 use crate::stand_in::test_name::TestName;
 use crate::stand_in::{self, cover, outage};
 use crate::work::series::{self, RunVerification};
+use crate::work::sources::Sources;
 use anyhow::{Context, Result, ensure};
 use command::UserCommand;
 use heddle_link::temporary::Temporary;
@@ -70,6 +71,7 @@ pub async fn run(arguments: Exec, mut settings: Settings, format: Format) -> Res
             format!("--results needs a JUnit file, but {} is a directory", dir.display()),
         ));
     }
+    let sources = Sources::new(&arguments.sources)?;
     settings.labels.entry(EXEC.into()).or_insert_with(|| format!("run-{:08x}", rand::random::<u32>()));
     settings.labels.extend([verdict::pending().to_label()]);
     settings.environment = recorder_environment();
@@ -108,7 +110,7 @@ pub async fn run(arguments: Exec, mut settings: Settings, format: Format) -> Res
         warnings: vec![],
         tolerated: BTreeSet::new(),
     };
-    let own_code = series.run_and_report().await;
+    let own_code = series.run_and_report(sources).await;
     let Series { runner, status, .. } = series;
     if let Some(cluster) = runner.cluster {
         cluster.close().await;
@@ -120,7 +122,7 @@ pub async fn run(arguments: Exec, mut settings: Settings, format: Format) -> Res
 
 impl Series<'_> {
     /// Runs the command and prints the summary. Returns the exit code to use if the command has always passed.
-    async fn run_and_report(&mut self) -> Result<u8> {
+    async fn run_and_report(&mut self, sources: Option<Sources>) -> Result<u8> {
         let arguments = self.runner.arguments;
         let has_chaos = arguments.chaos.is_some() || (arguments.repeat.is_some() && !arguments.no_chaos);
         let seed =
@@ -131,6 +133,10 @@ impl Series<'_> {
         }
         let unneeded = self.tally.release_spares();
         self.runner.apply(unneeded).await?;
+        if let Some(sources) = sources {
+            let kept = self.tally.guests().iter().filter(|view| view.kept && view.guest.has_ended());
+            self.runner.attach_sources(sources, kept.filter_map(|view| view.guest.id).collect()).await;
+        }
         let code = self.report(seed).await;
         ended.and(code)
     }

@@ -2,7 +2,7 @@
 
 use super::{DebugInfo, Entry};
 use heddle_proto::query::Frame;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
@@ -30,6 +30,23 @@ struct Row {
 }
 
 impl DebugInfo {
+    /// Adds the MD5 digests that the line tables give for their files, by the files' normalized paths.
+    pub fn add_digests(self: &Arc<Self>, digests: &mut HashMap<PathBuf, Vec<[u8; 16]>>) {
+        for root in self.roots() {
+            let header = root.unit.line_program.as_ref().map(|program| program.header());
+            let Some(header) = header.filter(|header| header.file_has_md5()) else { continue };
+            for (index, file) in (0..).zip(header.file_names()).filter(|(_, file)| *file.md5() != [0; 16]) {
+                let name = root.string(file.path_name()).unwrap_or_default();
+                let path = root.matching_path(index, name.rsplit(['/', '\\']).next().unwrap_or_default());
+                let known = path.map(|path| digests.entry(normalize(&path)).or_default());
+                known
+                    .into_iter()
+                    .filter(|known| !known.contains(file.md5()))
+                    .for_each(|known| known.push(*file.md5()));
+            }
+        }
+    }
+
     /// Searches the source files whose paths end with `file`.
     pub fn find_line(self: &Arc<Self>, file: &str, line: u64) -> LineStarts {
         let mut found = LineStarts::default();
@@ -138,7 +155,7 @@ impl Entry {
 }
 
 /// Removes the components `.` and `..` from a path.
-fn normalize(path: &Path) -> PathBuf {
+pub(crate) fn normalize(path: &Path) -> PathBuf {
     let mut plain = PathBuf::new();
     for component in path.components() {
         match component {

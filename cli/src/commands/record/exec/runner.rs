@@ -4,19 +4,24 @@ use super::command::UserCommand;
 use super::results::{self, Results};
 use super::verdict::Verdict;
 use crate::args::Exec;
+use crate::catalog::recordings::Recording;
 use crate::catalog::run_ending::Changes;
 use crate::cluster::{Cluster, is_outage, outbox_dir_for};
+use crate::output::{eprint_line, plain};
 use crate::process::signals::unless_ignored;
 use crate::stand_in::report::{self, Report, State};
 use crate::stand_in::script::Settings;
 use crate::stand_in::{naming, outage};
+use crate::work::sources::Sources;
 use anyhow::{Context, Result};
 use heddle_link::private::private_dir;
 use heddle_node::delivery::change::Change;
 use heddle_node::delivery::{is_reachable, leftover};
 use heddle_node::transfer::recovery;
+use heddle_proto::RecordingId;
 use heddle_proto::wire::RecordingState;
 use rustix::process::Signal;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -96,6 +101,32 @@ impl Runner<'_> {
         }
         self.is_reachable = changes.store.is_some();
         Ok(())
+    }
+
+    /// Attaches sources to recordings. A failure is only a warning, because the recordings are complete without them.
+    pub async fn attach_sources(&self, mut sources: Sources, ids: Vec<RecordingId>) {
+        let mut warnings = BTreeSet::new();
+        for id in ids {
+            let attach = async {
+                let cluster = self
+                    .cluster
+                    .as_ref()
+                    .filter(|_| self.is_reachable)
+                    .context("the cluster is unreachable")?;
+                sources.attach(cluster, &Recording::from_row(cluster.store.get(id).await?)?).await
+            };
+            let Err(error) = attach.await else { continue };
+            warnings.insert(format!("{error:#}"));
+            if is_outage(&error) {
+                break;
+            }
+        }
+        for warning in warnings {
+            eprint_line(format_args!(
+                "heddle: warning: some recordings have no sources: {}; see `heddle symbols --sources`",
+                plain(&warning)
+            ));
+        }
     }
 
     /// Returns the directory in which data waits for the cluster.
