@@ -23,13 +23,13 @@ pub use masks::{InvalidPattern, Masks};
 pub use screen::{GuestConsole, GuestConsoles};
 pub use supervisor::{Supervised, Supervisor, Typing};
 
-use crate::backend::{CHANGED_FROM, JOB, Recording};
+use crate::backend::{CHANGED_FROM, Recording};
 use crate::control::Control;
 use crate::files::symbol_files;
 use anyhow::{Context, Result, bail, ensure};
 use conclusion::{conclude, end_labels};
 use heddle_link::boxed;
-use heddle_proto::run::{ConsoleComparison, Recorded, RunOptions, RunPlan, Typed};
+use heddle_proto::run::{ConsoleComparison, JOB, Recorded, RunOptions, RunPlan, Typed};
 use heddle_proto::verdict::substitute_remark;
 use heddle_proto::{Manifest, RecordingId, v1};
 use heddle_store::StoreClient;

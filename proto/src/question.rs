@@ -3,6 +3,8 @@
 //! These types may change in any release. They travel in the released forms of [`crate::query`], to which only the
 //! submodule `wire` converts them.
 
+pub mod run_diff;
+pub mod sources;
 mod wire;
 
 pub use wire::{AnswerError, search_console};
@@ -11,11 +13,14 @@ use crate::query::console::{ConsoleLines, LineWindow};
 use crate::query::moment::{MachineMoment, MomentRequest};
 use crate::query::profile::Profile;
 use crate::query::race::{Race, RaceSearch};
+use crate::query::task_list::TaskList;
 use crate::query::tasks::{SpanTasks, TaskRequest};
-use crate::query::values::{HitValues, ValueRequest};
+use crate::query::values::{HitValues, NamedValue, ValueRequest};
 use crate::query::{Coverage, Hit, Located, MemoryRef, SpanDetails, SpanProfile, SymbolFile, split_line};
 use crate::{RecordingId, Verdict};
+use run_diff::RunDiff;
 use serde::{Deserialize, Serialize};
+use sources::SourceFile;
 
 /// A question, with the symbol files that apply only to it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -63,6 +68,30 @@ pub enum Question {
         /// The parts of the state.
         request: MomentRequest,
     },
+    /// Evaluates the local variables and some expressions.
+    Values {
+        /// The position.
+        at: Position,
+        /// The number of the frame. All inner frames must have been inlined into it.
+        frame: usize,
+        /// The expressions, separated by commas.
+        print: String,
+    },
+    /// Finds the next or the previous source line.
+    Step(LineStep),
+    /// Lists the tasks that exist at an icount.
+    Tasks(u64),
+    /// Reads the attached source file that has this path in the debug information.
+    Source(String),
+    /// Compares the console and the code of a bad run with those of these good runs.
+    Diff([RecordingId; 2]),
+    /// Ranks the races and interrupted places that only a bad run has.
+    Interleavings {
+        /// The good runs.
+        good: [RecordingId; 2],
+        /// The value of [`RunDiff::failure_icount`].
+        failure_icount: u64,
+    },
     /// Runs a user's QEMU plugin.
     Plugin {
         /// The recording without events that stores the plugin.
@@ -86,6 +115,20 @@ impl Question {
         )
     }
 
+    /// Returns whether the question is answered span by span. Otherwise, one node chooses what to replay.
+    pub fn has_spans(&self) -> bool {
+        !self.reads_console()
+            && (self.has_profile() || matches!(self, Question::Search(_) | Question::Plugin { .. }))
+    }
+
+    /// Returns the recordings with which the question compares its own.
+    pub fn good_runs(&self) -> &[RecordingId] {
+        match self {
+            Question::Diff(good) | Question::Interleavings { good, .. } => good,
+            _ => &[],
+        }
+    }
+
     /// Returns whether each span answers with a profile, which is empty for [`Question::TaskSwitches`].
     pub fn has_profile(&self) -> bool {
         matches!(self, Question::Profile { .. } | Question::TaskSwitches(_))
@@ -100,6 +143,59 @@ impl Question {
         };
         Some(TaskRequest { process: filter.process.clone(), only_switches })
     }
+}
+
+/// The point before an instruction of a CPU.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    /// The number of instructions executed.
+    pub icount: u64,
+    /// The CPU. The default is the running one.
+    pub cpu: Option<u32>,
+}
+
+/// A step by one source line. It follows one thread, and continues in the caller if a function ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LineStep {
+    /// The start.
+    pub from: Position,
+    /// The number of the backtrace's frame in which to step.
+    pub frame: usize,
+    /// The kind of step.
+    pub direction: Direction,
+}
+
+/// The kind of a [`LineStep`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Direction {
+    /// To the start of the current line or, from there, of the previous one.
+    Back,
+    /// To the start of the next line.
+    Next,
+    /// Like `Next`, but also to the start of a called function that has source lines.
+    Into,
+}
+
+/// The end of a [`LineStep`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StepEnd {
+    /// The position.
+    #[serde(flatten)]
+    pub position: Position,
+    /// The number of the frame that has reached another line. It is not 0 if that line starts with inlined code.
+    pub frame: usize,
+}
+
+/// The answer to [`Question::Values`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Variables {
+    /// The parameters and local variables of the frame.
+    pub locals: Vec<NamedValue>,
+    /// The values of the expressions.
+    pub printed: Vec<NamedValue>,
+    /// The reason why `printed` is empty, such as a mistyped name.
+    pub error: Option<String>,
 }
 
 /// A selection of the guest's tasks. The default selects all.
@@ -222,7 +318,8 @@ impl From<Hit> for Match {
 pub enum Answer {
     /// The next hits of a search.
     Hits(Vec<Match>),
-    /// The races of one span, or of the whole recording once a client has joined them.
+    /// The races of one span, or of the whole recording once a client has joined them. It also answers
+    /// [`Question::Interleavings`].
     Races(Vec<Race>),
     /// The answer to [`Question::ConsoleLines`].
     ConsoleLines(ConsoleLines),
@@ -238,6 +335,16 @@ pub enum Answer {
     Located(Located),
     /// The answer to [`Question::Moment`].
     Moment(Box<MachineMoment>),
+    /// The answer to [`Question::Values`].
+    Values(Variables),
+    /// The answer to [`Question::Step`], which is `None` if the thread reaches no such line.
+    Stepped(Option<StepEnd>),
+    /// The answer to [`Question::Tasks`].
+    Tasks(TaskList),
+    /// The answer to [`Question::Source`], which is `None` if the file is not attached.
+    Source(Option<SourceFile>),
+    /// The answer to [`Question::Diff`].
+    Diff(Box<RunDiff>),
     /// The next bytes that a plugin has printed.
     Output(Vec<u8>),
     /// The verdict on a span that has been replayed. It precedes the span's other answers.

@@ -38,6 +38,9 @@ pub const SERIES: &str = "series";
 /// The key of the label that all recordings of one `heddle exec` share.
 pub const EXEC: &str = "exec";
 
+/// The key of the label that names the job in which a node has made a recording.
+pub const JOB: &str = "job";
+
 /// The key of the label that names the test which started a guest.
 pub const TEST: &str = "test";
 

@@ -194,6 +194,11 @@ impl Queries {
         if let Question::Plugin { stored, .. } = &asked.query.question {
             asked.caller.may(&read_recording(&self.store, *stored).await?.manifest.labels)?;
         }
+        for good in asked.query.question.good_runs() {
+            let Recording { row, manifest } = read_recording(&self.store, *good).await?;
+            asked.caller.may(&manifest.labels)?;
+            ensure_replayable(&row)?;
+        }
         if matches!(
             asked.query.question,
             Question::Profile { coverage: Coverage::Executed | Coverage::All, .. }

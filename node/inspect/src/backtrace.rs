@@ -19,7 +19,7 @@ use heddle_observe::hits::{Kind, RawHit, Window};
 use heddle_observe::job::Goal;
 use heddle_proto::query::{Frame, HITS_PER_ANSWER};
 use heddle_proto::v1;
-use heddle_symbols::Backtrace;
+use heddle_symbols::{Activation, Backtrace};
 use std::sync::Arc;
 
 /// The maximum number of nested handlers that a backtrace crosses.
@@ -36,17 +36,35 @@ const STACK_BYTES: u64 = 2048;
 /// Returns the whole backtrace of a CPU at `icount`, given the part that its registers and stack show.
 ///
 /// If the history cannot be replayed, as on a QEMU without plugins, the result is that part.
-#[boxed]
 pub(crate) async fn complete(
+    execution: &Execution,
+    icount: u64,
+    cpu: u32,
+    inner: Backtrace,
+    symbols: Arc<GuestSymbols>,
+) -> Vec<Frame> {
+    with_activations(execution, icount, cpu, inner, symbols).await.0
+}
+
+/// Like [`complete`], but also returns the calls to which the frames belong.
+#[boxed]
+pub(crate) async fn with_activations(
     execution: &Execution,
     icount: u64,
     cpu: u32,
     mut inner: Backtrace,
     symbols: Arc<GuestSymbols>,
-) -> Vec<Frame> {
+) -> (Vec<Frame>, Vec<Activation>) {
     let pc = inner.frames.first().map_or(0, |frame| frame.pc.0);
     let mut history = History { execution, symbols, cpu, icount, pc, events: vec![], start: None };
     let mut frames = vec![];
+    let mut activations = vec![];
+    let mut append = |part: Backtrace, kept: usize, is_guess: bool| {
+        let own = part.activations.into_iter().filter(|activation| activation.frame < kept);
+        activations.extend(own.map(|activation| activation.after(frames.len())));
+        let own = part.frames.into_iter().take(kept);
+        frames.extend(own.map(|frame| Frame { guessed: frame.guessed || is_guess, ..frame }));
+    };
     let mut is_guess = false;
     for _ in 0..NESTING_MAX {
         let crossing = if inner.is_complete { Ok(None) } else { history.cross(&inner).await };
@@ -55,15 +73,11 @@ pub(crate) async fn complete(
             history.execution.mark_incomplete();
         }
         let Ok(Some(Crossing { kept, interrupted, is_checked })) = crossing else { break };
-        frames.extend(
-            inner.frames.drain(..kept).map(|frame| Frame { guessed: frame.guessed || is_guess, ..frame }),
-        );
-        inner = interrupted;
+        append(std::mem::replace(&mut inner, interrupted), kept, is_guess);
         is_guess |= !is_checked;
     }
-    frames
-        .extend(inner.frames.into_iter().map(|frame| Frame { guessed: frame.guessed || is_guess, ..frame }));
-    frames
+    append(inner, usize::MAX, is_guess);
+    (frames, activations)
 }
 
 /// The step from a handler to the code that it has interrupted.

@@ -94,6 +94,11 @@ impl Cache {
 }
 
 impl Group {
+    /// Returns a text that identifies the group.
+    pub(crate) fn path(&self) -> &str {
+        &self.path
+    }
+
     /// Returns the value of an entry, unless the entry is missing or damaged.
     pub(crate) fn get(&self, name: &str) -> Option<Vec<u8>> {
         let mut file = File::open(self.dir().join(name)).ok()?;

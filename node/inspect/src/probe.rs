@@ -7,6 +7,7 @@ mod address_space;
 mod backtrace;
 pub mod plan;
 mod returns;
+pub(crate) mod stepper;
 pub mod store;
 pub(crate) mod task_history;
 pub mod task_log;
@@ -27,6 +28,7 @@ use plan::{Plan, Site};
 use returns::Interruptions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use stepper::Stepper;
 use store::Store;
 use task_history::TaskHistory;
 use task_log::TaskLog;
@@ -55,6 +57,8 @@ pub struct Probe {
     switch: Option<Switch>,
     /// The history that gets the hits instead, if they are the events of tasks.
     pub(crate) history: Option<TaskHistory>,
+    /// The search that gets the hits instead, if they are the candidates for a step.
+    pub(crate) stepper: Option<Stepper>,
 }
 
 /// The parts of a hit's expressions that have been evaluated at the hit itself.
@@ -103,6 +107,7 @@ impl Probe {
             tasks: None,
             switch: None,
             history: None,
+            stepper: None,
         })
     }
 
@@ -118,6 +123,17 @@ impl Probe {
         Ok(Probe { history: Some(history), ..Probe::new(plan, Window::ALL, Arc::default())? })
     }
 
+    /// Creates a probe that passes its hits to the search for a line.
+    pub(crate) fn of_stepper(symbols: Arc<GuestSymbols>, stepper: Stepper) -> Result<Probe> {
+        let plan = Plan::empty(symbols).into();
+        Ok(Probe { stepper: Some(stepper), ..Probe::new(plan, Window::ALL, Arc::default())? })
+    }
+
+    /// Returns whether the probe looks for the end of a step, and so ignores every hit outside the job's window.
+    pub fn is_step(&self) -> bool {
+        self.stepper.is_some()
+    }
+
     /// Returns the guest's symbols.
     pub fn symbols(&self) -> &Symbols {
         &self.plan.symbols.table
@@ -130,7 +146,9 @@ impl Probe {
 
     /// Returns whether a further hit can change the answer.
     pub fn wants_hits(&self) -> bool {
-        self.store.failure().is_none() && (self.window.keeps_last || self.store.certain() < self.window.limit)
+        self.store.failure().is_none()
+            && (self.window.keeps_last || self.store.certain() < self.window.limit)
+            && self.stepper.as_ref().is_none_or(Stepper::wants_hits)
     }
 
     /// Ignores all further hits, because they belong to another span. They can still show that a call was abandoned.
@@ -142,6 +160,7 @@ impl Probe {
     pub fn capture(&mut self, hit: &RawHit, guest: &mut dyn Guest) -> Option<Capture> {
         self.switch = self.tasks.as_mut().and_then(|tasks| tasks.observe(hit, guest));
         self.history.iter_mut().for_each(|history| history.observe(hit, guest));
+        self.stepper.iter_mut().for_each(|stepper| stepper.examine(hit, guest));
         let site = self.plan.site(hit)?.clone();
         let return_point = |guest: &mut dyn Guest| {
             (!hit.is_handler).then(|| ReturnPoint::of_call(guest, site.architecture))?
@@ -209,6 +228,7 @@ impl Probe {
 
     /// Adds a hit. Returns the point at which the emulator must call [`Probe::arrive`], if the hit stays open.
     pub fn add(&mut self, hit: RawHit, capture: Option<Capture>) -> Option<ReturnPoint> {
+        self.stepper.iter_mut().for_each(|stepper| stepper.add(&hit));
         self.window.contains(hit.icount).then_some(())?;
         if hit.kind == Kind::LateWrite && self.late_writes.len() < LATE_WRITES_MAX {
             self.late_writes.push(hit);

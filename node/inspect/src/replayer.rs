@@ -75,6 +75,9 @@ pub trait Replayer: Send + Sync {
     /// Returns a name for the QEMU that replays the recording, if one does.
     async fn emulator_name(&self) -> Option<String>;
 
+    /// Returns whether an error means that the emulator lacks a feature, such as plugins.
+    fn is_unsupported(&self, error: &anyhow::Error) -> bool;
+
     /// Returns whether the task has been cancelled.
     fn is_cancelled(&self) -> bool;
 }

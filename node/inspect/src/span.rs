@@ -1,11 +1,13 @@
 //! Answers a question for one span. The span is replayed and verified first, and the answers are read afterwards, so
 //! that a slow reader does not hold a slot.
 
+use crate::diff::Comparison;
 use crate::error::QueryError;
 use crate::execution::Execution;
+use crate::location::{Location, resolve_within};
 use crate::paused::Moment;
 use crate::span_question::SpanQuestion;
-use crate::{backtrace, console, moment, profile, races, search, symbols};
+use crate::{backtrace, console, moment, profile, races, search, sources, state, step, symbols, task_list};
 use anyhow::{Result, bail};
 use heddle_link::boxed;
 use heddle_observe::hits::Window;
@@ -61,11 +63,41 @@ async fn compute(asked: &SpanQuestion<'_>) -> Result<Answers> {
         }
         Question::Moment { icount, request } => {
             let (moment, notes) = moment::at(execution, *icount, request).await?;
-            notes.into_iter().map(Answer::Note).chain([Answer::Moment(moment.into())]).collect()
+            with_notes(Answer::Moment(moment.into()), notes)
+        }
+        Question::Values { at, frame, print } => {
+            let (variables, notes) = state::variables(execution, *at, *frame, print).await?;
+            with_notes(Answer::Values(variables), notes)
+        }
+        Question::Step(wanted) => {
+            let (end, note) = step::take(execution, *wanted).await?;
+            with_notes(Answer::Stepped(end), note)
+        }
+        Question::Tasks(icount) => {
+            let icount = resolve_within(execution, &Location::Icount(*icount)).await?;
+            vec![Answer::Tasks(task_list::at(execution, icount).await?)]
+        }
+        Question::Source(path) => vec![Answer::Source(sources::find(execution, path).await?)],
+        Question::Diff(_) => {
+            let (diff, notes) = comparison(asked)?.console_and_code().await?;
+            with_notes(Answer::Diff(diff.into()), notes)
+        }
+        Question::Interleavings { failure_icount, .. } => {
+            let (races, note) = comparison(asked)?.interleavings(*failure_icount).await?;
+            with_notes(Answer::Races(races), note)
         }
         Question::Locate { pc, icount } => vec![Answer::Located(locate(execution, *pc, *icount).await?)],
     };
     Ok(Box::new(answers.into_iter().map(Ok)))
+}
+
+fn with_notes(answer: Answer, notes: impl IntoIterator<Item = String>) -> Vec<Answer> {
+    notes.into_iter().map(Answer::Note).chain([answer]).collect()
+}
+
+fn comparison<'a>(asked: &SpanQuestion<'a>) -> Result<Comparison<'a>> {
+    let [first, second] = asked.good_runs else { bail!("a comparison needs two good runs") };
+    Ok(Comparison { good: [first, second], bad: asked.execution, is_parallel: false })
 }
 
 /// Profiles the span of a question. `with_details` returns the answer that precedes the profile.
@@ -74,7 +106,7 @@ async fn profile_answers(
     coverage: Coverage,
     with_details: impl FnOnce(SpanDetails) -> Option<Answer>,
 ) -> Result<Vec<Answer>> {
-    let SpanQuestion { execution, question, target, bounds } = asked;
+    let SpanQuestion { execution, question, target, bounds, .. } = asked;
     let window =
         Window { from: target.from_icount, before: target.before_icount.unwrap_or(u64::MAX), ..Window::ALL };
     let profile::Profiled { verdict, profile, details, notes } =

@@ -15,6 +15,7 @@ pub struct SpanQuestion<'a> {
     pub(crate) question: &'a Question,
     pub(crate) target: v1::QueryTarget,
     pub(crate) bounds: v1::SpanBounds,
+    pub(crate) good_runs: &'a [Execution],
 }
 
 impl<'a> SpanQuestion<'a> {
@@ -36,13 +37,18 @@ impl<'a> SpanQuestion<'a> {
                 target.from_icount = 0;
             }
         }
-        SpanQuestion { execution, question, target, bounds }
+        SpanQuestion { execution, question, target, bounds, good_runs: &[] }
+    }
+
+    /// Adds the executions of [`Question::good_runs`].
+    pub fn with_good_runs(self, good_runs: &'a [Execution]) -> SpanQuestion<'a> {
+        SpanQuestion { good_runs, ..self }
     }
 
     /// Returns the answers if the cache or the span's summary has them.
     #[boxed]
     pub async fn known_answers(&self) -> Result<Option<Answers>> {
-        let SpanQuestion { execution, question, target, bounds } = self;
+        let SpanQuestion { execution, question, target, bounds, .. } = self;
         let entry = self.entry().await;
         let decode = |json: &[u8]| {
             serde_json::Deserializer::from_slice(json).into_iter().collect::<Result<Vec<Answer>, _>>().ok()
@@ -70,14 +76,18 @@ impl<'a> SpanQuestion<'a> {
     }
 
     async fn entry(&self) -> Entry {
-        let SpanQuestion { execution, question, target, bounds } = self;
+        let SpanQuestion { execution, question, target, bounds, good_runs } = self;
+        let mut others = vec![];
+        for run in *good_runs {
+            others.push(cached::group(run, "spans").await.map(|group| group.path().to_string()));
+        }
         let group = match question {
             // A plugin need not be deterministic, and the console has its own index.
             Question::Plugin { .. } => None,
-            _ if question.reads_console() => None,
+            _ if question.reads_console() || others.contains(&None) => None,
             _ => cached::group(execution, "spans").await,
         };
-        Entry::new(group, (question, target.from_icount, target.before_icount, bounds))
+        Entry::new(group, (question, target.from_icount, target.before_icount, bounds, others))
     }
 }
 

@@ -6,14 +6,18 @@ pub mod views;
 pub use values::Evaluated;
 
 use crate::cached::cached;
+use crate::error::QueryError;
 use crate::execution::Execution;
+use crate::location::{Location, resolve_within};
 use crate::paused::{Internals, MemoryRequest, PausedMachine, Registers, check_hart};
 use crate::{backtrace, programs, symbols, tasks};
 use anyhow::Result;
 use heddle_link::boxed;
 use heddle_proto::query::tasks::Task;
 use heddle_proto::query::{Frame, Hex};
+use heddle_proto::question::{Position, Variables};
 use serde::{Deserialize, Serialize};
+use values::Wanted;
 
 /// The optional parts of a state query.
 #[derive(Clone, Debug, Default)]
@@ -85,7 +89,7 @@ async fn replay_to(execution: &Execution, icount: u64, request: StateRequest) ->
         let running_cpu = machine.running_cpu();
         let cpu = machine.select(request.hart.map(|hart| hart as u32))?;
         let registers = machine.registers();
-        let evaluated = values::evaluate(machine, &shared, &request.print, None)?;
+        let evaluated = values::evaluate(machine, &shared, Wanted::Lists(&request.print), 0, None)?;
         let memory = request.memory.map(|range| {
             let bytes = machine.read(range, &shared.table)?;
             anyhow::Ok(MemoryDump { address: Hex(range.address), is_virtual: range.is_virtual, bytes })
@@ -109,22 +113,61 @@ async fn replay_to(execution: &Execution, icount: u64, request: StateRequest) ->
         };
         Ok((state, inner, evaluated))
     };
-    let (mut state, inner, mut evaluated) = execution.pause(icount, read).await?;
-    if evaluated.is_none() {
-        let loads = programs::loads(execution, &symbols).await?;
-        let symbols = symbols.clone();
-        let cpu = state.cpu;
-        let evaluate = move |machine: &mut dyn PausedMachine| {
-            machine.select(Some(cpu))?;
-            values::evaluate(machine, &symbols, &print, Some(&loads))
-        };
-        evaluated = execution.pause(icount, evaluate).await?;
-    }
-    state.evaluated = evaluated.unwrap_or_default();
+    let (mut state, inner, evaluated) = execution.pause(icount, read).await?;
+    state.evaluated = match evaluated {
+        Some(evaluated) => evaluated,
+        None => evaluate_with_loads(execution, Position { icount, cpu: Some(state.cpu) }, 0, print).await?,
+    };
     if let Some(inner) = inner {
         state.backtrace = backtrace::complete(execution, state.icount, state.cpu, inner, symbols).await;
     }
     Ok(state)
+}
+
+/// Returns the local variables of a frame and the values of the expressions in `print`, with notes on them.
+#[boxed]
+pub async fn variables(
+    execution: &Execution,
+    at: Position,
+    frame: usize,
+    print: &str,
+) -> Result<(Variables, Vec<String>)> {
+    at.cpu.map(|cpu| check_hart(cpu as usize, execution.manifest.cpus() as usize)).transpose()?;
+    let icount = resolve_within(execution, &Location::Icount(at.icount)).await?;
+    let symbols = symbols::load(execution).await?;
+    let lists = Vec::from_iter((!print.trim().is_empty()).then(|| print.to_string()));
+    let wanted = lists.clone();
+    let read = move |machine: &mut dyn PausedMachine| {
+        machine.select(at.cpu)?;
+        let locals =
+            values::evaluate(machine, &symbols, Wanted::Locals, frame, Some(&[]))?.unwrap_or_default();
+        Ok((locals, values::evaluate(machine, &symbols, Wanted::Lists(&wanted), frame, None)))
+    };
+    let (locals, printed) = execution.pause(icount, read).await?;
+    let (printed, error) = match printed {
+        Ok(Some(printed)) => (printed, None),
+        Ok(None) => (evaluate_with_loads(execution, at, frame, lists).await?, None),
+        Err(error) if error.is::<QueryError>() => (Evaluated::default(), Some(error.to_string())),
+        Err(error) => return Err(error),
+    };
+    let variables = Variables { locals: locals.values, printed: printed.values, error };
+    Ok((variables, [locals.notes, printed.notes].concat()))
+}
+
+/// Evaluates expressions that use the variables of another program than the running code belongs to.
+async fn evaluate_with_loads(
+    execution: &Execution,
+    at: Position,
+    frame: usize,
+    lists: Vec<String>,
+) -> Result<Evaluated> {
+    let symbols = symbols::load(execution).await?;
+    let loads = programs::loads(execution, &symbols).await?;
+    let evaluate = move |machine: &mut dyn PausedMachine| {
+        machine.select(at.cpu)?;
+        values::evaluate(machine, &symbols, Wanted::Lists(&lists), frame, Some(&loads))
+    };
+    Ok(execution.pause(at.icount, evaluate).await?.unwrap_or_default())
 }
 
 mod hex_bytes {

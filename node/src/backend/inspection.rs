@@ -4,7 +4,7 @@ use super::Recording;
 use super::qemu::run_user_plugin;
 use crate::builtin::execution::is_jit_disabled;
 use crate::control::{Control, Replayed};
-use crate::error::BackendError;
+use crate::error::{BackendError, needs_another_build};
 use crate::qemu::replay::CONSOLE_BYTES_MAX;
 use crate::qemu::target::board;
 use anyhow::{Result, bail};
@@ -151,6 +151,10 @@ impl Replayer for StoredReplayer {
 
     async fn emulator_name(&self) -> Option<String> {
         self.recording.emulator_name().await
+    }
+
+    fn is_unsupported(&self, error: &anyhow::Error) -> bool {
+        error.chain().any(needs_another_build)
     }
 
     fn is_cancelled(&self) -> bool {

@@ -68,6 +68,11 @@ fn run(
         }
     };
     let (sender, switches) = mpsc::channel();
+    // Blocks with breakpoints are interpreted, so a step has them only within its window.
+    let is_step = probe.as_ref().is_some_and(Probe::is_step);
+    if is_step {
+        run_to(&mut emulator, job.window.from, control).map_err(|error| anyhow!(error))?;
+    }
     let hits = Hits::new(job.clone(), Box::new(write), probe, sender.clone());
     let end = if job.goal == Goal::Handlers { job.window.before } else { u64::MAX };
     let window = if job.is_profiled { job.window } else { Window::ALL };
@@ -104,6 +109,11 @@ fn run(
     };
     let first = clocks_at(window.from)?;
     let last = (window.before < u64::MAX).then(|| clocks_at(window.before)).transpose()?;
+    let mut stepped = None;
+    if is_step {
+        run_to(&mut emulator, job.window.before, control).map_err(|error| anyhow!(error))?;
+        stepped = emulator.machine_mut().detach::<PointFinder>();
+    }
     loop {
         let next = emulator.machine_mut().update_observer(AccessFinder::compare);
         if emulator.has_ended() {
@@ -119,7 +129,7 @@ fn run(
     let machine = emulator.machine_mut();
     let hits = machine.detach::<AccessFinder>().map(|finder| finder.hits);
     let hits = hits.or(machine.detach::<TrapFinder>().map(|finder| finder.hits));
-    let mut hits = hits.or(machine.detach::<PointFinder>().map(|finder| finder.hits));
+    let mut hits = hits.or(stepped.or(machine.detach::<PointFinder>()).map(|finder| finder.hits));
     machine.update_observer(|finder: &mut RaceFinder, _| finder.finish());
     let mut profiler = machine.detach::<Profiler>();
     let mut counts = profiler.as_mut().map_or_else(SpanCounts::default, |profiler| profiler.finish(machine));

@@ -9,10 +9,10 @@ use super::masks::Masks;
 use super::original::{Original, replay_console};
 use super::run::{FinishedRun, Runner};
 use super::transcript::Transcript;
-use crate::backend::{JOB, Recording};
+use crate::backend::Recording;
 use crate::control::input_script::COMPARED_BYTES_MAX;
 use anyhow::{Result, bail};
-use heddle_proto::run::{ConsoleComparison, RunDetails, slot_of, slots};
+use heddle_proto::run::{ConsoleComparison, JOB, RunDetails, slot_of, slots};
 
 /// The maximum number of control runs.
 const CONTROL_RUNS_MAX: usize = 3;

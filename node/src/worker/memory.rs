@@ -39,6 +39,11 @@ impl MemoryDemand {
             }
         }
     }
+
+    /// Returns the memory needed for two replays that run one after the other.
+    pub(crate) fn or(self, other: MemoryDemand) -> MemoryDemand {
+        MemoryDemand { files: self.files.max(other.files), ram: self.ram.max(other.ram) }
+    }
 }
 
 /// The memory budget that a node's tasks share. Clones refer to the same budget.

@@ -1,6 +1,8 @@
 //! Serves the coordinator's queries on single spans. They share the node's slots and memory with its leased tasks.
 
 use super::Worker;
+use super::memory::MemoryDemand;
+use crate::backend::Recording;
 use crate::control::Control;
 use crate::error::BackendError;
 use anyhow::{Context, Result, bail};
@@ -79,15 +81,23 @@ impl Worker {
         let target = request.target.unwrap_or_default();
         let bounds = request.span.unwrap_or_default();
         let id = RecordingId::from_slice(&target.recording)?;
+        let mut recording = Recording::open(&self.context, id).await?;
+        let mut demand = MemoryDemand::for_replay(&recording.manifest);
+        let mut good_runs = vec![];
+        for id in query.question.good_runs() {
+            let run = Recording::open(&self.context, *id).await?;
+            demand = demand.or(MemoryDemand::for_replay(&run.manifest));
+            good_runs.push(run.inspect(control.clone()));
+        }
         // A search of the summaries may need the memory too, to find the symbols of a kernel.
-        let (mut recording, _memory) = self.admit(id).await?;
+        let _memory = self.memory.reserve(demand).await?;
         if !query.symbol_files.is_empty() {
             let labels = &mut recording.manifest.labels;
             let files = [query.symbol_files, SymbolFile::from_labels(labels)].concat();
             labels.insert(SymbolFile::LABEL.into(), SymbolFile::to_label(&files));
         }
         let execution = recording.inspect(control);
-        let asked = SpanQuestion::new(&execution, &query.question, target, bounds);
+        let asked = SpanQuestion::new(&execution, &query.question, target, bounds).with_good_runs(&good_runs);
         let answers = match asked.known_answers().await? {
             Some(answers) => answers,
             None if may_replay => span::answer(&asked).await?,

@@ -80,6 +80,12 @@ fn question_to_wire(question: Question, options: &mut QueryOptions) -> Option<re
             released::Question::Locate { pc: None, icount: Some(icount) }
         }
         Question::Plugin { stored, arguments } => released::Question::Plugin { stored, arguments },
+        Question::Values { .. }
+        | Question::Step(_)
+        | Question::Tasks(_)
+        | Question::Source(_)
+        | Question::Diff(_)
+        | Question::Interleavings { .. } => return None,
     })
 }
 
@@ -165,6 +171,11 @@ impl Answer {
             Answer::TaskSwitches(tasks) => released::Answer::json(&tasks),
             Answer::Located(located) => released::Answer::Located(located),
             Answer::Moment(moment) => released::Answer::json(&moment),
+            Answer::Values(variables) => released::Answer::json(&variables),
+            Answer::Stepped(position) => released::Answer::json(&position),
+            Answer::Tasks(tasks) => released::Answer::json(&tasks),
+            Answer::Source(file) => released::Answer::json(&file),
+            Answer::Diff(diff) => released::Answer::json(&diff),
             Answer::Output(bytes) => released::Answer::Output(bytes),
             Answer::Replayed(verdict) => released::Answer::Replayed(verdict),
             Answer::Note(note) => released::Answer::Note(note),
@@ -181,13 +192,17 @@ impl Answer {
                 None => Answer::Hits(hits.into_iter().map(Match::from).collect()),
             },
             released::Answer::Output(json) => match question {
-                Question::Search(Search { subject: Subject::Races(_), .. }) => {
-                    Answer::Races(serde_json::from_slice(&json)?)
-                }
+                Question::Search(Search { subject: Subject::Races(_), .. })
+                | Question::Interleavings { .. } => Answer::Races(serde_json::from_slice(&json)?),
                 Question::ConsoleLines(_) => Answer::ConsoleLines(serde_json::from_slice(&json)?),
                 Question::Profile { .. } => Answer::SpanDetails(serde_json::from_slice(&json)?),
                 Question::TaskSwitches(_) => Answer::TaskSwitches(serde_json::from_slice(&json)?),
                 Question::Moment { .. } => Answer::Moment(serde_json::from_slice(&json)?),
+                Question::Values { .. } => Answer::Values(serde_json::from_slice(&json)?),
+                Question::Step(_) => Answer::Stepped(serde_json::from_slice(&json)?),
+                Question::Tasks(_) => Answer::Tasks(serde_json::from_slice(&json)?),
+                Question::Source(_) => Answer::Source(serde_json::from_slice(&json)?),
+                Question::Diff(_) => Answer::Diff(serde_json::from_slice(&json)?),
                 _ => Answer::Output(json),
             },
             released::Answer::Profile(profile) => Answer::Profile(profile),

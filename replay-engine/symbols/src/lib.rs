@@ -7,6 +7,7 @@
 
 extern crate alloc;
 
+mod activation;
 mod architecture;
 mod btf;
 mod convention;
@@ -32,6 +33,7 @@ mod types;
 mod unwind;
 mod value;
 
+pub use activation::Activation;
 pub use architecture::Architecture;
 pub use convention::ReturnPoint;
 pub use core_file::{CoreCpu, CoreHeader};

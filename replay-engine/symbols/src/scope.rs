@@ -103,7 +103,13 @@ impl<'a> Scope<'a> {
 
     /// Returns the scope before an instruction at which a source line starts.
     pub fn of_line(globals: &'a Globals<'a>, pc: u64, file: &str, line: u32) -> Scope<'a> {
-        Scope::in_function(globals, pc, file, line, false)
+        Scope::in_function(globals, pc, file, line, false, None)
+    }
+
+    /// Returns the scope of the function into which the innermost `frames` functions at an instruction were inlined.
+    pub fn of_outer_frame(globals: &'a Globals<'a>, pc: u64, frames: usize) -> Option<Scope<'a>> {
+        let frame = globals.symbols.frames(pc).into_iter().nth(frames)?;
+        Some(Scope::in_function(globals, pc, &frame.file?, frame.line?, false, Some(frames)))
     }
 
     /// Returns the scope of a source line. Within the function's prologue, variables have not reached their places yet.
@@ -113,10 +119,16 @@ impl<'a> Scope<'a> {
         file: &str,
         line: u32,
         is_in_prologue: bool,
+        inner_frames: Option<usize>,
     ) -> Scope<'a> {
         let mut scope = Scope::at(globals, pc);
         let Some(Unit { point, blocks, line: own_line, .. }) = &mut scope.unit else { return scope };
-        *blocks = own_blocks(blocks, file, line.into()).to_vec();
+        *blocks = match inner_frames {
+            Some(frames) => {
+                blocks.chunk_by(|_, inner| inner.is_block()).nth_back(frames).unwrap_or_default().to_vec()
+            }
+            None => own_blocks(blocks, file, line.into()).to_vec(),
+        };
         // Rust starts a block with each variable. Lines in other files or before the function belong to macros.
         let is_own = |function: &Entry| {
             !function.is_rust() && function.line_in(file).is_some_and(|start| start <= line.into())
@@ -154,7 +166,7 @@ impl<'a> Scope<'a> {
         symbols.visit_statements(function.address..function.address + 1, |first| {
             is_in_prologue |= first.addresses.contains(&pc);
         });
-        Scope::in_function(globals, pc, &file, line, is_in_prologue)
+        Scope::in_function(globals, pc, &file, line, is_in_prologue, None)
     }
 
     /// Returns the names and values of a call's arguments.
@@ -184,15 +196,22 @@ impl<'a> Scope<'a> {
         };
         let name = if self.globals.has_rtos() { "task" } else { "comm" };
         let mut values = Vec::from_iter([name, "pid"].into_iter().filter_map(built_in));
-        for (index, (name, value)) in self.locals.iter().enumerate().take(LISTED_MAX) {
+        values.extend(self.variables().take(LISTED_MAX));
+        values.extend(built_in("retval"));
+        values
+    }
+
+    /// Returns the parameters and the local variables, without those that another one hides.
+    pub fn variables(&self) -> impl Iterator<Item = (String, Expression)> + use<> {
+        let mut values: Vec<(String, Expression)> = vec![];
+        for (index, (name, value)) in self.locals.iter().enumerate() {
             if self.later.contains(&index) && self.local(name, false).is_some() {
                 continue;
             }
             values.retain(|(outer, _)| outer != name);
             values.push((shown_name(name, index), value.clone()));
         }
-        values.extend(built_in("retval"));
-        values
+        values.into_iter()
     }
 
     /// Parses an expression whose value will be printed.

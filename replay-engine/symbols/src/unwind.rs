@@ -10,6 +10,7 @@
 mod cortex_m;
 mod orc;
 
+use crate::activation::Activation;
 use crate::architecture::Architecture;
 use crate::table::Symbols;
 pub use cortex_m::CortexM;
@@ -88,6 +89,8 @@ pub struct Backtrace {
     pub frames: Vec<Frame>,
     /// The stack pointer of each frame.
     pub stack_pointers: Vec<Option<u64>>,
+    /// The calls to which the frames belong, apart from those that a scan has found.
+    pub activations: Vec<Activation>,
     /// The number of frames up to and including the first function that returns from a trap.
     pub handler: Option<usize>,
     /// Whether there is no reason to think that the frames belong to a handler whose trap has not been crossed.
@@ -115,6 +118,8 @@ impl Backtrace {
         let kept = self.handler.unwrap_or(certain).min(certain);
         self.frames.truncate(kept);
         self.stack_pointers.truncate(kept);
+        self.activations.retain(|activation| activation.frame < kept);
+        self.activations.extend(outer.activations.iter().map(|activation| activation.after(kept)));
         self.frames.extend(outer.frames);
         self.stack_pointers.extend(outer.stack_pointers);
         self.handler = outer.handler.map(|frames| kept + frames);
@@ -237,6 +242,13 @@ impl Symbols {
                     ..frame
                 }));
                 found.stack_pointers.resize(found.frames.len(), cpu.sp());
+                found.activations.push(Activation {
+                    frame: found.frames.len() - 1,
+                    address,
+                    shift: address.wrapping_sub(pc),
+                    frame_address: self
+                        .frame_address(address, |number| *cpu.registers.get(usize::from(number))?),
+                });
             }
             let code =
                 function.filter(|_| !crosses_traps && found.handler.is_none()).map(|f| f.address..f.end());

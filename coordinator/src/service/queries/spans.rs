@@ -119,9 +119,7 @@ impl RecordingQuery {
     fn plan(&self, row: &v1::RecordingRow) -> Vec<Span> {
         let from = self.target.from_icount;
         let before = self.target.before_icount;
-        if self.question().reads_console()
-            || matches!(self.question(), Question::Locate { .. } | Question::Moment { .. })
-        {
+        if !self.question().has_spans() {
             return self.split(row, 1);
         }
         let search = self.question().search();

@@ -9,8 +9,8 @@ use anyhow::Result;
 use heddle_link::boxed;
 use heddle_proto::query::Hex;
 use heddle_proto::query::profile::Profile;
+use heddle_proto::question::run_diff::{Instructions, Line, RunDiff, SourceLine, Suspect, without_numbers};
 use heddle_symbols::Symbols;
-use serde::Serialize;
 use std::collections::{BTreeMap, HashSet};
 
 /// The maximum number of source lines that a comparison lists.
@@ -70,76 +70,6 @@ impl ObservedRun {
     }
 }
 
-/// A source line that only the bad run executes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct SourceLine {
-    /// The path of the source file.
-    pub file: String,
-    /// The line number.
-    pub line: u32,
-    /// The start of the basic block in which the line first ran.
-    pub icount: u64,
-    /// The address at which the line first ran.
-    pub pc: Hex,
-}
-
-/// A function in which the bad run executes code that the good runs do not.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Suspect {
-    /// The function, if it is known.
-    pub function: Option<String>,
-    /// The source file of that code, if it is known.
-    pub file: Option<String>,
-    /// The line of that code that first ran closest to the failure.
-    pub line: Option<u32>,
-    /// The icount at which the line or the function first ran.
-    pub icount: u64,
-}
-
-/// The differences between a bad run and two good runs.
-#[derive(Clone, Debug, Serialize)]
-pub struct RunDiff {
-    /// Whether no distinguishing line or function was found.
-    pub equal: bool,
-    /// The first console line of the bad run that neither good run prints.
-    pub only_bad: Option<Line>,
-    /// The first console line that both good runs print and the bad run does not. Its line number is its
-    /// position among the lines that both good runs print.
-    pub only_good: Option<Line>,
-    /// The last console lines of the bad run that neither good run prints.
-    pub last_lines: Vec<Line>,
-    /// The icount at which the bad run prints the first new word of its last block of such lines, or else at which it ends.
-    pub failure_icount: u64,
-    /// The code that only the bad run executes: that before the failure, and then that after it, each the closest first.
-    pub nearest: Vec<Suspect>,
-    /// The functions that only the bad run executes, in alphabetical order.
-    pub functions: Vec<String>,
-    /// The source lines that only the bad run executes, in the order of their first executions.
-    pub source_lines: Vec<SourceLine>,
-    /// The icount at which the bad run first executes one of `source_lines`, or else one of `functions`.
-    pub first_icount: Option<u64>,
-    /// The length of each run.
-    pub instructions: Instructions,
-}
-
-/// A line of console output.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Line {
-    /// The line number, starting at 1.
-    pub line: usize,
-    /// The text of the line.
-    pub text: String,
-}
-
-/// The final icounts of the three runs.
-#[derive(Clone, Copy, Debug, Serialize)]
-pub struct Instructions {
-    /// The final icounts of the good runs.
-    pub good: [u64; 2],
-    /// The final icount of the bad run.
-    pub bad: u64,
-}
-
 /// Compares a bad run with two good runs.
 pub fn diff([a, b]: [&ObservedRun; 2], bad: &ObservedRun, symbols: &Symbols) -> RunDiff {
     let mut last_lines = unique_lines(&bad.lines, &[&a.lines, &b.lines]);
@@ -148,9 +78,9 @@ pub fn diff([a, b]: [&ObservedRun; 2], bad: &ObservedRun, symbols: &Symbols) -> 
         last_block(&last_lines).map(|line| first_new_word(&bad.console, line, [&a.console, &b.console]));
     let failure_icount =
         failure.and_then(|offset| bad.icounts.get(offset).copied()).unwrap_or(bad.instructions);
-    let in_a: HashSet<String> = a.lines.iter().map(|line| normalize(line)).collect();
+    let in_a: HashSet<String> = a.lines.iter().map(|line| without_numbers(line)).collect();
     let in_both: Vec<String> =
-        b.lines.iter().filter(|line| in_a.contains(&normalize(line))).cloned().collect();
+        b.lines.iter().filter(|line| in_a.contains(&without_numbers(line))).cloned().collect();
     let only_good = unique_lines(&in_both, &[&bad.lines]).into_iter().next();
     let mut functions = bad.functions();
     let good_functions = [a.functions(), b.functions()];
@@ -220,7 +150,7 @@ fn words(line: &[u8]) -> impl Iterator<Item = (usize, Vec<u8>)> {
     line.split_inclusive(|byte| !byte.is_ascii_alphanumeric()).filter_map(move |word| {
         end += word.len();
         let normalized =
-            str::from_utf8(word).map_or_else(|_| word.to_vec(), |word| normalize(word).into_bytes());
+            str::from_utf8(word).map_or_else(|_| word.to_vec(), |word| without_numbers(word).into_bytes());
         (!normalized.is_empty()).then_some((end - word.len(), normalized))
     })
 }
@@ -240,24 +170,12 @@ fn rank(mut suspects: Vec<Suspect>, failure_icount: u64) -> Vec<Suspect> {
     suspects.into_iter().filter(|suspect| seen.insert(suspect.function.clone())).take(RANKED_MAX).collect()
 }
 
-/// Replaces the numbers in a line by `#`, because times, addresses and counts differ from run to run.
-fn normalize(line: &str) -> String {
-    let mut masked = String::with_capacity(line.len());
-    for word in line.split_inclusive(|c: char| !c.is_ascii_alphanumeric()) {
-        let is_number = word.trim_start_matches("0x").starts_with(|c: char| c.is_ascii_digit())
-            || (word.len() >= 8 && word.chars().all(|c| c.is_ascii_hexdigit() || !c.is_ascii_alphanumeric()));
-        masked.push_str(if is_number { "#" } else { word });
-    }
-    // Collapse whitespace, because the padding of a column depends on the width of its number.
-    masked.split_whitespace().collect::<Vec<_>>().join(" ")
-}
-
 /// Returns the non-empty lines of `lines` that occur in none of `others`, ignoring numbers.
 fn unique_lines(lines: &[String], others: &[&[String]]) -> Vec<Line> {
     let known: HashSet<String> =
-        others.iter().flat_map(|lines| lines.iter()).map(|line| normalize(line)).collect();
+        others.iter().flat_map(|lines| lines.iter()).map(|line| without_numbers(line)).collect();
     let unique =
-        lines.iter().zip(1..).filter(|(text, _)| !text.is_empty() && !known.contains(&normalize(text)));
+        lines.iter().zip(1..).filter(|(text, _)| !text.is_empty() && !known.contains(&without_numbers(text)));
     unique.map(|(text, line)| Line { line, text: text.clone() }).collect()
 }
 

@@ -5,20 +5,19 @@ use crate::catalog::import::find_or_import;
 use crate::catalog::run_ending::has_failed;
 use crate::cluster::Cluster;
 use crate::commands::inspect::query::races::{self, RaceView};
-use crate::exit::{DIVERGED, INCOMPATIBLE, OK, exit_code};
+use crate::exit::{DIVERGED, OK};
 use crate::output::divergence::debug_command;
 use crate::output::source::Source;
 use crate::output::{self, grouped, plain};
 use crate::work::local_replay;
 use crate::work::queries::print_note;
 use anyhow::{Context, Result};
-use heddle_inspect::diff::interleavings::Interleavings;
-use heddle_inspect::diff::runs::{self, Line, ObservedRun, RunDiff, Suspect};
-use heddle_inspect::{Execution, profile, span, symbols};
+use heddle_inspect::diff::Comparison;
+use heddle_inspect::span;
 use heddle_node::control::Control;
 use heddle_proto::RecordingId;
-use heddle_proto::query::Coverage;
-use heddle_proto::query::race::{Race, RaceKind};
+use heddle_proto::query::race::Race;
+use heddle_proto::question::run_diff::{Line, RunDiff, Suspect};
 use serde::Serialize;
 
 /// The maximum number of functions in the text output.
@@ -57,31 +56,19 @@ pub async fn run(cluster: &Cluster, names: [&str; 3], command: &Diff, format: Fo
                 .inspect(Control::default()),
         );
     }
-    let (a, b, bad) = tokio::join!(
-        observe(&opened[0], names[0]),
-        observe(&opened[1], names[1]),
-        observe(&opened[2], names[2])
-    );
-    let (a, a_has_symbols) = a?;
-    let (b, b_has_symbols) = b?;
-    let (mut bad, has_symbols) = bad?;
-    // All code would count as unique to the bad run if the good runs had no names for it.
-    if has_symbols && !(a_has_symbols && b_has_symbols) {
-        output::eprint_line(
-            "heddle: note: the code is not compared, because a good run has no symbols; add them with --symbols",
-        );
-        bad.forget_code();
-    }
-    let symbols = symbols::load(&opened[2]).await?;
-    symbols.notes.iter().for_each(|note| print_note(note.clone()));
-    let diff = runs::diff([&a, &b], &bad, &symbols.table);
+    let comparison = Comparison { good: [&opened[0], &opened[1]], bad: &opened[2], is_parallel: true };
+    let (diff, notes) = comparison.console_and_code().await?;
+    notes.into_iter().for_each(print_note);
     let pc = diff.source_lines.first().map(|line| line.pc.0);
     let located = span::locate(&opened[2], pc, diff.first_icount).await.unwrap_or_default();
     let source = Source::new(located.at, located.backtrace);
     let next = diff.first_icount.map(|icount| debug_command(opened[2].manifest.id, icount));
     let id = opened[2].manifest.id;
-    let unique =
-        if command.no_races { Ok(vec![]) } else { unique_interleavings(&opened, diff.failure_icount).await };
+    let unique = if command.no_races {
+        Ok(vec![])
+    } else {
+        unique_interleavings(comparison, diff.failure_icount).await
+    };
     let unique = unique.unwrap_or_else(|error| {
         output::eprint_line(format_args!("heddle: note: the races are not compared: {error:#}"));
         vec![]
@@ -104,22 +91,14 @@ pub async fn run(cluster: &Cluster, names: [&str; 3], command: &Diff, format: Fo
     Ok(if diff.equal { OK } else { DIVERGED })
 }
 
-/// Returns the races and interrupted places that only the last of three runs has.
-async fn unique_interleavings(runs: &[Execution], failure_icount: u64) -> Result<Vec<Race>> {
-    if runs.iter().any(|run| run.row.committed_icount > LONG_RUN_INSTRUCTIONS) {
+/// Returns the races and interrupted places that only the bad run has.
+async fn unique_interleavings(comparison: Comparison<'_>, failure_icount: u64) -> Result<Vec<Race>> {
+    let mut runs = comparison.good.into_iter().chain([comparison.bad]);
+    if runs.any(|run| run.row.committed_icount > LONG_RUN_INSTRUCTIONS) {
         output::eprint_line("heddle: comparing the races, which may take minutes; --no-races skips this");
     }
-    let observe = |index: usize, until| Interleavings::observe(&runs[index], until);
-    let (a, b, bad) = tokio::join!(observe(0, u64::MAX), observe(1, u64::MAX), observe(2, failure_icount));
-    let bad = bad?;
-    let has_races = bad.has_races();
-    let unique = bad.without(&[a?, b?], failure_icount);
-    if has_races && unique.iter().all(|race| race.kind == RaceKind::Interrupt) {
-        output::eprint_line(format_args!(
-            "heddle: note: the failed run has races that a good run has too; list them with `heddle query {} races`",
-            runs[2].manifest.id.short()
-        ));
-    }
+    let (unique, note) = comparison.interleavings(failure_icount).await?;
+    note.into_iter().for_each(print_note);
     Ok(unique)
 }
 
@@ -132,30 +111,6 @@ fn print_interleavings(unique: &[Race], bad: &str, id: RecordingId) -> Result<()
         output::line(format!("   {}", races::text(race, id).replace('\n', "\n   ")))?;
     }
     Ok(())
-}
-
-/// Returns the behaviour of a run, and whether that includes its code.
-async fn observe(recording: &Execution, name: &str) -> Result<(ObservedRun, bool)> {
-    let run = async {
-        let has_symbols = !symbols::load(recording).await?.table.is_empty();
-        let profile = match has_symbols {
-            true => match profile::whole(recording, Coverage::Executed).await {
-                // The consoles can still be compared on a QEMU without plugins.
-                Err(error) if exit_code(&error) == INCOMPATIBLE => {
-                    output::eprint_line(format_args!(
-                        "heddle: note: cannot profile {}: {error:#}",
-                        plain(name)
-                    ));
-                    None
-                }
-                profile => Some(profile?),
-            },
-            false => None,
-        };
-        let is_profiled = profile.is_some();
-        anyhow::Ok((ObservedRun::observe(recording, profile.unwrap_or_default()).await?, is_profiled))
-    };
-    run.await.with_context(|| format!("cannot replay {}", plain(name)))
 }
 
 fn print(diff: &RunDiff, bad: &str, source: &Source, next: Option<&str>) -> Result<()> {
