@@ -55,7 +55,7 @@ use leadership::Leadership;
 use metrics::Metrics;
 use node_connector::NodeConnector;
 use notes::Notes;
-use pages::{HealthPage, Inspector, Pages, RecordingPages, ResultPages};
+use pages::{HealthPage, Inspector, Pages, RecordingPages, ResultPages, TestPages};
 use parking_lot::Mutex;
 use planner::Planner;
 use policies::{Policies, Trash};
@@ -256,6 +256,7 @@ impl Coordinator {
         let pages = Pages {
             results: ResultPages::new(store.clone(), jobs.clone(), findings.clone(), submitter.clone()),
             recordings: RecordingPages::new(store.clone(), queries.clone()),
+            tests: TestPages::new(store.clone()),
             inspector: Inspector::new(store.clone(), queries.clone()),
             health: HealthPage::new(store.clone(), policies.clone(), metrics.clone()),
         };

@@ -24,21 +24,24 @@ await withPage(given.chromium, given.url, async (page) => {
   await card("Moment").getByText("task workers[0]").waitFor();
   assert.match(await card("Search").locator("tr:has([aria-current=true])").textContent(), /from step/);
 
-  // Zooming keeps the selected moment in view, which is just after a switch.
-  await button("Processes").click();
+  // Zooming keeps the selected moment in view, which is just after a switch from `red`.
+  await button("Tasks").click();
   for (let step = 0; step < 4; step++) await button("Zoom in").click();
   await settled(page);
   await page.locator("text.task").first().waitFor();
-  assert.deepEqual(await page.locator("text.task").allTextContents(), ["red", "workers[0]"]);
-  assert.deepEqual((await page.locator(".key[class*=task-]").allTextContents()).sort(), ["red", "workers[0]"]);
-  // Each redraw replaces the label, so find and measure it in one step.
-  const label = await page.waitForFunction(() => {
-    const element = document.querySelector("text.task");
+  assert.deepEqual(await page.locator("text.task").allTextContents(), ["red", "workers[0]", "workers[1]"]);
+  const lanes = page.locator("path[class^=task-]");
+  const areEmpty = await lanes.evaluateAll((all) => all.map((lane) => lane.getAttribute("d") === ""));
+  assert.deepEqual(areEmpty, [false, false, true]);
+  // Each redraw replaces the lane, so find and measure it in one step.
+  const lane = await page.waitForFunction(() => {
+    const element = document.querySelector("path[class^=task-]");
     element?.scrollIntoView({ block: "center", behavior: "instant" });
     return element?.getBoundingClientRect().toJSON();
   });
-  const { x, y, width, height } = await label.jsonValue();
-  await page.mouse.click(x + width / 2, y + height / 2);
+  // A click just beside a turn selects that turn.
+  const { right, y, height } = await lane.jsonValue();
+  await page.mouse.click(right + 1, y + height / 2);
   await card("Moment").getByText("task red").waitFor();
   assert.match(page.url(), /[?&]cpu=0/);
 

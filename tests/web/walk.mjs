@@ -82,7 +82,7 @@ await withPage(given.chromium, given.url, async (page) => {
     await card("Console").getByText("says").click();
     await sees(card("Console").locator("[aria-current]"), `says ${given.markup}`);
     await page.getByLabel("Variable or address").waitFor();
-    await page.locator(".stale").waitFor({ state: "detached" });
+    await page.locator(".stale").first().waitFor({ state: "detached" });
     await page.getByLabel("Variable or address").fill("copy");
     await page.keyboard.press("Enter");
     await button("00000011").click();

@@ -10,6 +10,7 @@ use heddle_cli::cluster::Cluster;
 use heddle_cli::local::{DEFAULT_LEASE_MS, LocalCluster, LocalConfig};
 use heddle_proto::{Hash, Manifest, RecordingId, v1};
 use heddle_store::{StoreClient, StoreError};
+use std::ops::Range;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -69,7 +70,16 @@ pub(crate) async fn command(cluster: &Path, arguments: &[&str]) -> Result<f64> {
 }
 
 /// Creates empty, sealed recordings whose manifests are copies of `like`.
-pub(crate) async fn fill(store: &StoreClient, like: &Manifest, numbers: std::ops::Range<u64>) -> Result<()> {
+pub(crate) async fn fill(store: &StoreClient, like: &Manifest, numbers: Range<u64>) -> Result<()> {
+    fill_with(store, numbers, |_| like.clone()).await
+}
+
+/// Like [`fill`], with a manifest for each number.
+pub(crate) async fn fill_with(
+    store: &StoreClient,
+    numbers: Range<u64>,
+    like: impl Fn(u64) -> Manifest,
+) -> Result<()> {
     let mut running = JoinSet::new();
     for number in numbers {
         if running.len() >= CONCURRENCY {
@@ -78,7 +88,7 @@ pub(crate) async fn fill(store: &StoreClient, like: &Manifest, numbers: std::ops
         let store = store.clone();
         let id = RecordingId(rand::random());
         let manifest =
-            Manifest { id, name: format!("night-{number}"), created_unix_ms: number, ..like.clone() };
+            Manifest { id, name: format!("night-{number}"), created_unix_ms: number, ..like(number) };
         running.spawn(async move {
             let epoch = store.open(id, b"bench", &manifest.encode(), false).await?.epoch;
             store.seal(id, epoch, 0, Hash::ZERO, false).await

@@ -6,7 +6,7 @@
 //! chunk.
 
 use super::fleet::simulated_batch;
-use super::growth::{FEW, command, fill};
+use super::growth::{command, fill_with};
 use super::{Rows, cluster_config};
 use anyhow::{Context, Result, ensure};
 use heddle_cli::cluster::Cluster;
@@ -14,6 +14,7 @@ use heddle_cli::local::LocalCluster;
 use heddle_cli::local::wait_ready;
 use heddle_node::delivery::import::ImportWriter;
 use heddle_node::delivery::rewrite::LARGE_BYTES;
+use heddle_proto::run::{RunOutcome, TEST};
 use heddle_proto::{Body, CheckpointKind, ChunkBuilder, ClockKind, Event, Manifest, RecordingId, Role};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -21,16 +22,22 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// The requests of each page. `{id}` is the only recording that has events, and `night` is a batch of all recordings.
-const PAGES: [(&str, &[&str]); 7] = [
-    ("overview", &["health", "overview"]),
+const PAGES: [(&str, &[&str]); 8] = [
+    ("overview", &["tests?failed=true", "health", "overview"]),
     ("batch", &["batches/night", "batches/night/findings"]),
+    ("grid of tests", &["tests"]),
     ("recordings", &["recordings"]),
     ("search by label", &["recordings?selector=job%3D7"]),
     ("search by name and console text", &["recordings?selector=name%3Done&console=round"]),
     ("search that reads all recordings", &["recordings?selector=instructions%3E0"]),
     ("recording", &["recordings/{id}", "recordings/{id}/history"]),
 ];
+/// The number of recordings in the small cluster. They must fill every page, including the grid of tests.
+const FEW: u64 = 1000;
 const PAIRS: usize = 15;
+/// The number of tests that run in turn, and the distance between two failed runs.
+const TESTS: u64 = 40;
+const FAILURE_DISTANCE: u64 = 17;
 /// The number of events in the long and in the short log.
 const LOG_EVENTS: [u64; 2] = [10_000_000, 10_000];
 /// The guest time of each log.
@@ -137,7 +144,13 @@ impl Site {
         let one = Manifest::decode(
             &client.store.list().await?.first().context("the new recording is missing")?.manifest,
         )?;
-        fill(&client.store, &Manifest { labels: Default::default(), ..one.clone() }, 1..recordings).await?;
+        let run = |number: u64| {
+            let has_failed = number.is_multiple_of(FAILURE_DISTANCE);
+            let outcome = if has_failed { RunOutcome::Failed } else { RunOutcome::Passed };
+            let labels = [(TEST.into(), format!("test_{}", number % TESTS)), outcome.to_label()];
+            Manifest { labels: labels.into(), ..one.clone() }
+        };
+        fill_with(&client.store, 1..recordings, run).await?;
         let ids = client.store.list().await?.into_iter().map(|row| row.recording);
         simulated_batch(|| Ok(client.coordinator.clone()), "night", ids.collect()).await?;
         Ok(Site { cluster, id: one.id })

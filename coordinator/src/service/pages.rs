@@ -16,10 +16,13 @@ mod recordings;
 mod result;
 mod retry;
 mod task_lanes;
+mod test_grid;
+mod test_runs;
 
 pub use health::HealthPage;
 pub use inspection::{Inspection, Inspector};
 pub use recordings::{Cursor, RecordingPages, RecordingSearch};
+pub use test_grid::{GridRequest, TestPages};
 
 use super::findings::Findings;
 use super::jobs::Jobs;
@@ -45,6 +48,8 @@ pub struct Pages {
     pub results: ResultPages,
     /// The list of recordings, and the summary of one recording.
     pub recordings: RecordingPages,
+    /// The grid of tests.
+    pub tests: TestPages,
     /// The parts of a recording's page that need its log or a replay.
     pub inspector: Inspector,
     /// The health of the cluster.

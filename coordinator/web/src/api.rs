@@ -6,7 +6,7 @@ use axum::extract::{FromRequestParts, Path};
 use axum::http::request::Parts;
 use axum::routing::{get, post};
 use heddle_coordinator::Coordinator;
-use heddle_coordinator::service::pages::{Inspection, RecordingSearch};
+use heddle_coordinator::service::pages::{GridRequest, Inspection, RecordingSearch};
 use heddle_coordinator::work::summary::Verdict;
 use heddle_link::access::{Peer, Role, check};
 use heddle_link::caller::Caller;
@@ -14,7 +14,7 @@ use heddle_proto::query::console::Middle;
 use heddle_proto::query::moment::MomentRequest;
 use heddle_proto::query::values::ValueRequest;
 use heddle_proto::query::{Hex, check_code};
-use heddle_proto::question::Subject;
+use heddle_proto::question::{Direction, LineStep, Position, Subject};
 use heddle_proto::v1;
 use heddle_proto::v1::coordinator_server::{Coordinator as _, SERVICE_NAME};
 use serde::Deserialize;
@@ -34,6 +34,7 @@ pub(crate) fn router(coordinator: Coordinator) -> Router {
         .route("/api/batches/{id}/retry", post(retry))
         .route("/api/batches/{id}/accept", post(accept))
         .route("/api/findings/{name}", get(finding))
+        .route("/api/tests", get(tests))
         .route("/api/recordings", get(recordings))
         .route("/api/recordings/{name}", get(recording))
         .route("/api/recordings/{id}/history", get(history))
@@ -42,6 +43,12 @@ pub(crate) fn router(coordinator: Coordinator) -> Router {
         .route("/api/recordings/{id}/time", get(time))
         .route("/api/recordings/{id}/console", get(console))
         .route("/api/recordings/{id}/state", get(state))
+        .route("/api/recordings/{id}/text", get(text))
+        .route("/api/recordings/{id}/variables", get(variables))
+        .route("/api/recordings/{id}/step", get(step))
+        .route("/api/recordings/{id}/task-list", get(task_list))
+        .route("/api/recordings/{id}/diff", get(diff))
+        .route("/api/recordings/{id}/interleavings", get(interleavings))
         .route("/api/recordings/{id}/last-write", get(last_write))
         .route("/api/recordings/{id}/hits", get(hits))
         .route("/api/recordings/{id}/tasks", get(tasks))
@@ -78,6 +85,16 @@ struct Parameters {
     process: Option<String>,
     last: bool,
     backtrace: bool,
+    file: String,
+    frame: usize,
+    direction: Option<Direction>,
+    good: String,
+}
+
+impl Parameters {
+    fn position(&self) -> Position {
+        Position { icount: self.at.unwrap_or(0), cpu: self.cpu }
+    }
 }
 
 /// One request, with the identity that the authorization layer has found.
@@ -177,10 +194,19 @@ async fn finding(call: Call, Path(name): Path<String>) -> Reply {
     reply::json(call.coordinator.pages().results.finding_page(&call.caller, &job, call.parameters.at).await?)
 }
 
-async fn recordings(Call { coordinator, caller, parameters, .. }: Call) -> Reply {
+async fn tests(Call { coordinator, caller, parameters, .. }: Call) -> Reply {
     let selector = Some(parameters.selector.trim()).filter(|text| !text.is_empty());
-    let search = RecordingSearch {
+    let request = GridRequest {
         selector: selector.map(parse).transpose()?.unwrap_or_default(),
+        only_failures: parameters.failed,
+        offset: parameters.offset,
+    };
+    reply::json(coordinator.pages().tests.grid(&caller, request).await?)
+}
+
+async fn recordings(Call { coordinator, caller, parameters, .. }: Call) -> Reply {
+    let search = RecordingSearch {
+        selector: coordinator.pages().recordings.parse_search(&caller, parameters.selector.trim()).await?,
         console: Some(parameters.console).filter(|text| !text.is_empty()),
         after: parameters.after.as_deref().map(parse).transpose()?,
     };
@@ -228,6 +254,46 @@ async fn state(call: Call, Path(id): Path<String>) -> Reply {
     let Parameters { at, cpu, memory, only_code, .. } = call.parameters;
     let request = MomentRequest { cpu, memory, only_code };
     reply::lines(async move |steps| recording.moment(at.unwrap_or(0), request, &steps).await)
+}
+
+async fn text(call: Call, Path(id): Path<String>) -> Reply {
+    let recording = call.inspect(&id, Role::Replayer).await?;
+    reply::lines(async move |steps| recording.source_text(call.parameters.file, &steps).await)
+}
+
+async fn variables(call: Call, Path(id): Path<String>) -> Reply {
+    let recording = call.inspect(&id, Role::Replayer).await?;
+    let at = call.parameters.position();
+    let print = call.parameters.print.unwrap_or_default();
+    reply::lines(async move |steps| recording.variables(at, call.parameters.frame, print, &steps).await)
+}
+
+async fn step(call: Call, Path(id): Path<String>) -> Reply {
+    let recording = call.inspect(&id, Role::Replayer).await?;
+    let Parameters { frame, direction, .. } = call.parameters;
+    let step =
+        LineStep { from: call.parameters.position(), frame, direction: direction.unwrap_or(Direction::Next) };
+    reply::lines(async move |steps| recording.step(step, &steps).await)
+}
+
+async fn task_list(call: Call, Path(id): Path<String>) -> Reply {
+    let recording = call.inspect(&id, Role::Replayer).await?;
+    let icount = call.parameters.position().icount;
+    reply::lines(async move |steps| recording.task_list(icount, &steps).await)
+}
+
+async fn diff(call: Call, Path(id): Path<String>) -> Reply {
+    let recording = call.inspect(&id, Role::Replayer).await?;
+    reply::lines(async move |steps| recording.diff(&steps).await)
+}
+
+/// `good` has the ids of two recordings, with a comma between them.
+async fn interleavings(call: Call, Path(id): Path<String>) -> Reply {
+    let recording = call.inspect(&id, Role::Replayer).await?;
+    let (first, second) = call.parameters.good.split_once(',').unwrap_or_default();
+    let good = [parse(first)?, parse(second)?];
+    let failure_icount = call.parameters.at.unwrap_or(u64::MAX);
+    reply::lines(async move |steps| recording.interleavings(good, failure_icount, &steps).await)
 }
 
 async fn last_write(call: Call, Path(id): Path<String>) -> Reply {

@@ -13,6 +13,7 @@ import { overview } from "./pages/overview.js";
 import { recording } from "./pages/recording.js";
 import { recordings } from "./pages/recordings.js";
 import { signIn } from "./pages/sign-in.js";
+import { tests } from "./pages/tests.js";
 import { empty, failure, heading, loading } from "./widgets.js";
 
 /**
@@ -27,6 +28,7 @@ const PAGES = new Map(
     "findings/": finding,
     recordings,
     "recordings/": recording,
+    tests,
   }),
 );
 const THEME_KEY = "heddle-theme";

@@ -1,28 +1,45 @@
 // Shows the guest's code: functions, source lines, backtraces and disassembly.
 
-/** @import {Frame, State} from "./types.js" */
+/** @import {Frame, NamedValue, State} from "./types.js" */
 
 import { h } from "./dom.js";
 import { empty, note, table } from "./widgets.js";
 
-/** @param {Frame} frame */
-export const sourceLine = ({ file, line }) =>
-  file !== null && h("code.muted", null, line === null ? file : `${file}:${line}`);
+/**
+ * Shows a source line. With `isShort`, the directory appears only under the pointer.
+ * @type {(frame: Pick<Frame, "file" | "line">, isShort?: boolean) => HTMLElement | false}
+ */
+export function sourceLine({ file, line }, isShort = false) {
+  if (file === null) return false;
+  const shown = isShort ? file.replace(/.*[/\\]/, "") : file;
+  return h("code.muted", { title: isShort && file }, line === null ? shown : `${shown}:${line}`);
+}
 
-/** @param {Frame} frame */
+/** @param {Pick<Frame, "function" | "module">} frame */
 export const functionName = (frame) =>
   h("code.name", null, `${frame.function ?? "unknown function"}${frame.module ? ` [${frame.module}]` : ""}`);
 
-/** @param {Frame[]} frames */
-export function backtraceTable(frames) {
-  const row = (/** @type {Frame} */ frame, /** @type {number} */ number) => [
-    `#${number}`,
-    [functionName(frame), frame.inlined && " (inlined)", frame.guessed && " (guessed)"],
-    sourceLine(frame),
-    h("code.muted", null, frame.pc),
-  ];
+/**
+ * Lists frames. With `choose`, each is a button, and the table is narrow.
+ * @type {(frames: Frame[], choose?: (number: number) => void, chosen?: number) => HTMLElement}
+ */
+export function backtraceTable(frames, choose, chosen) {
+  /** @type {(frame: Frame, number: number) => import("./dom.js").Child[]} */
+  function row(frame, number) {
+    const attributes = { click: () => choose?.(number), "data-key": number, "aria-current": String(number === chosen) };
+    const name = choose ? h("button.link", attributes, functionName(frame)) : functionName(frame);
+    return [
+      `#${number}`,
+      [name, frame.inlined && " (inlined)", frame.guessed && " (guessed)"],
+      sourceLine(frame, choose !== undefined),
+      h("code.muted", null, frame.pc),
+    ];
+  }
   return table(["Frame.tight", "Function", "Line", "Address.minor.number"], frames.map(row));
 }
+
+/** @param {NamedValue} value */
+export const valueText = ({ text, detail }) => (detail === null ? text : `${text} <${detail}>`);
 
 /** @type {(id: string, command: (words: string) => string) => HTMLElement} */
 export function withoutSymbols(id, command) {

@@ -117,30 +117,40 @@ export function resultDetail({ job, detail, console, has_divergence }) {
 }
 
 /**
- * Shows how a recording's run ended. A run without a noted failure is not called a pass, because nothing may have
- * checked it.
+ * Shows the outcome of a run with the word of `heddle get recordings`.
  * @param {Recording} recording
  */
-export function outcome({ state, failure, committed_events }) {
+export function outcome({ state, outcome }) {
   if (state === "recording") return badge("recording");
-  if (failure !== null) return badge("failed");
-  if (state === "cut") return badge("interrupted");
-  return badge("ended", committed_events > 0 ? "Ended" : "No events");
+  return [badge(outcome ?? "unknown"), state === "cut" && badge("cut")];
 }
 
-/** @param {Recording} recording */
+/**
+ * Shows whether a recording replays. Only a problem has a colour, because green would look like a passed run.
+ * @param {Recording} recording
+ */
 export function verification({ verified, archive_damage }) {
   if (archive_damage) return badge("damaged", "Damaged in the archive");
   if (verified === "unreplayable") return badge(verified);
-  return verified === "yes" ? badge("verified") : badge("unverified", "Not verified");
+  return h("span.muted", null, verified === "yes" ? "Verified" : "Not verified");
 }
+
+/** @param {Recording} recording */
+export const lastReplay = ({ result }) =>
+  result === "match" ? h("span.muted", null, "Match") : result && badge(result);
+
+/**
+ * Returns the address of the recordings with a label, or null if no selector can express its value.
+ * @type {(key: string, value: string) => string | null}
+ */
+export const withLabel = (key, value) =>
+  /^[^,\s]([^,]*[^,\s])?$/.test(value) ? page(["recordings"], { selector: `${key}=${value}` }) : null;
 
 /** @param {Recording} recording */
 export function labels(recording) {
   const link = (/** @type {[string, string]} */ [key, value]) => {
-    // A selector cannot express every value, so such a label links to all recordings that have its key.
-    const selector = /^[^,\s]([^,]*[^,\s])?$/.test(value) ? `${key}=${value}` : key;
-    return h("a.label", { href: page(["recordings"], { selector }) }, value ? `${key}=${value}` : key);
+    const href = withLabel(key, value) ?? page(["recordings"], { selector: key });
+    return h("a.label", { href }, value ? `${key}=${value}` : key);
   };
   const all = Object.entries(recording.labels);
   return all.length > 0 && h("div.labels", null, all.map(link));

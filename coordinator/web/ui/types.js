@@ -133,6 +133,7 @@
  * @property {{is_here: boolean} | null} archived
  * @property {string | null} failure
  * @property {{icount: number, text: string | null} | null} console_hit
+ * @property {string} [outcome]
  * @property {string} [result]
  * @property {"yes" | "no" | "unreplayable"} [verified]
  * @property {string} [proved_by]
@@ -187,6 +188,31 @@
  * @typedef {{name: string, source: string | null, depth: number, start: number, instructions: number,
  *   calls: number}} Flame
  * @typedef {{flames: Flame[], instructions: number, guest_ns: number, idle_ns: number}} FlameGraph
+ */
+
+/**
+ * @typedef {RecordingLink & {outcome: string | null, is_recording: boolean, message: string | null,
+ *   created_unix_ms: number}} Run
+ * @typedef {{name: string, term: [string, string], status: string, runs: Run[], has_older_runs: boolean}} Test
+ * @typedef {{latest: Run, runs: number, varies: boolean, tests: Record<string, string>}} FailureGroup
+ * @typedef {{tests: Test[], failures: FailureGroup[], total: number, page_rows: number,
+ *   scanned: number | null}} TestGrid
+ */
+
+/**
+ * @typedef {{icount: number, cpu: number | null, frame: number}} StepEnd
+ * @typedef {{lines: string[], doubt: "newer" | "different" | null}} SourceText
+ * @typedef {{name: string, text: string, detail: string | null}} NamedValue
+ * @typedef {{locals: NamedValue[], printed: NamedValue[], error: string | null}} Variables
+ * @typedef {{task: GuestTask, state: string | null, cpu: number | null, last_ran: number | null,
+ *   calls: {function: string, icount: number, arguments: NamedValue[]}[],
+ *   mutex: {address: string, name: string | null, holder: GuestTask | null} | null, backtrace: Frame[]}} TaskStatus
+ * @typedef {{tasks: TaskStatus[], cycles: string[][]}} TaskPage
+ * @typedef {{line: number, text: string}} ConsoleLine
+ * @typedef {{function: string | null, file: string | null, line: number | null, icount: number}} Suspect
+ * @typedef {{good: RecordingLink[], equal: boolean, only_bad: ConsoleLine | null, only_good: ConsoleLine | null,
+ *   last_lines: ConsoleLine[], failure_icount: number, nearest: Suspect[]}} Diff
+ * @typedef {{name: string, count: number, steps: {hit: Hit, is_intruder: boolean, variable: string | null}[]}} Race
  */
 
 /**

@@ -22,7 +22,7 @@ const TONES = {
 const WORDS = [
   ["good", "match passed done ok ready fixed verified"],
   ["bad", "diverged failed new failing lost quarantined damaged"],
-  ["warning", "unreplayable inconclusive error flaky incompatible warning interrupted"],
+  ["warning", "unreplayable inconclusive error flaky incompatible warning cut"],
   ["busy", "running recording"],
 ];
 
@@ -32,12 +32,24 @@ const WORDS = [
  */
 export const page = (parts, parameters) => `#/${address(parts, parameters)}`;
 
+/**
+ * Opens a page, or loads it again if it is the current one.
+ * @param {string} hash
+ */
+export function navigate(hash) {
+  const oldURL = location.href;
+  if (location.hash === hash) dispatchEvent(new HashChangeEvent("hashchange", { oldURL, newURL: oldURL }));
+  else location.hash = hash;
+}
+
 /** @param {string} word */
 export const toneOf = (word) => WORDS.find(([, words]) => words.split(" ").includes(word))?.[0] ?? "neutral";
 
 /** @type {(word: string, label?: string) => HTMLElement} */
-export const badge = (word, label = capitalized(word)) =>
-  h(`span.badge.${toneOf(word)}`, null, icon(TONES[toneOf(word)]), label);
+export const badge = (word, label = capitalized(word)) => h(`span.badge.${toneOf(word)}`, null, toneIcon(word), label);
+
+/** @param {string} word */
+export const toneIcon = (word) => icon(TONES[toneOf(word)]);
 
 /** @param {number} unixMs */
 export const time = (unixMs) =>

@@ -4,6 +4,7 @@ mod access;
 mod answers;
 mod browser;
 mod recording;
+mod test_grid;
 
 use heddle_cli::local::{LocalCluster, LocalConfig, TLS_DIR};
 use heddle_tests::{CommandOutput, program, run, three_replicas};

@@ -13,6 +13,7 @@ mod languages;
 mod races;
 mod saved;
 mod seeks;
+mod steps;
 mod suites;
 mod symbols;
 mod tasks;
@@ -24,8 +25,9 @@ mod waits;
 use crate::queries::number;
 use heddle_symbols::Architecture;
 use heddle_tests::gdb::Session;
-use heddle_tests::{CommandOutput, Embedded, is_installed, root, run, skip};
+use heddle_tests::{Child, CommandOutput, Embedded, is_installed, page, root, run, skip};
 use serde_json::Value;
+use std::io::{BufRead, BufReader};
 use std::process::Command;
 use tempfile::TempDir;
 
@@ -226,6 +228,37 @@ impl Guest {
     fn index(&self) -> Vec<u64> {
         let indexed = self.heddle("index guest --snapshots 9 -o json").expect(0).json();
         serde_json::from_value(indexed["snapshots"].clone()).unwrap()
+    }
+}
+
+/// `heddle ui`, for the recording `guest`.
+struct Ui {
+    /// The address of the recording in the API.
+    url: String,
+    _process: Child,
+}
+
+impl Ui {
+    fn start(guest: &Guest, mut heddle: Command) -> Ui {
+        let id = guest.heddle("get recording guest -o json").expect(0).json()["id"].clone();
+        let mut process = Child::spawn_undrained(heddle.args(["ui", "--no-open", "--port", "0"]));
+        let mut url = String::new();
+        BufReader::new(process.stdout()).read_line(&mut url).unwrap();
+        Ui { url: format!("{}api/recordings/{}", url.trim(), id.as_str().unwrap()), _process: process }
+    }
+
+    fn get(&self, path: &str) -> Vec<Value> {
+        let (_, body) =
+            tokio::runtime::Runtime::new().unwrap().block_on(page(&format!("{}/{path}", self.url), None));
+        body.lines().map(|line| serde_json::from_str(line).expect(&body)).collect()
+    }
+
+    /// Returns the result of a question that has no notes, apart from one on a substitute for its QEMU.
+    fn answer(&self, path: &str) -> Value {
+        let mut lines = self.get(path);
+        lines.retain(|line| line["note"].as_str().is_none_or(|note| !note.ends_with("ran in its place")));
+        assert!(lines.len() == 2 && lines[1]["end"] == true, "{path}: {lines:?}");
+        lines[0]["item"].clone()
     }
 }
 

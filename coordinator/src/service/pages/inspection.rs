@@ -1,5 +1,7 @@
 //! Answers the questions of a recording's page that need a node: the console, a moment, a search and a profile.
 
+mod code;
+mod failure;
 mod timeline;
 
 use super::flame_graph::FlameGraph;
@@ -112,7 +114,7 @@ impl Inspection {
         steps: &mpsc::Sender<Step<ConsoleLines>>,
     ) -> Result<(), Status> {
         let question = Question::ConsoleLines(LineWindow { middle, count: LINES });
-        match self.ask(question, 0..u64::MAX, steps).await?.into_iter().next() {
+        match self.ask_once(question, steps).await? {
             Some(Answer::ConsoleLines(lines)) => send(steps, Step::Item(lines)).await,
             _ => Err(needs_upgrade()),
         }
@@ -125,7 +127,7 @@ impl Inspection {
         request: MomentRequest,
         steps: &mpsc::Sender<Step<MachineMoment>>,
     ) -> Result<(), Status> {
-        match self.ask(Question::Moment { icount, request }, 0..u64::MAX, steps).await?.into_iter().next() {
+        match self.ask_once(Question::Moment { icount, request }, steps).await? {
             Some(Answer::Moment(moment)) => send(steps, Step::Item(*moment)).await,
             _ => Err(needs_upgrade()),
         }
@@ -217,6 +219,15 @@ impl Inspection {
             }
         }
         Err(Status::internal("the query ended without a profile"))
+    }
+
+    /// Like [`Inspection::ask`], for a question with one answer.
+    async fn ask_once<T>(
+        &self,
+        question: Question,
+        steps: &mpsc::Sender<Step<T>>,
+    ) -> Result<Option<Answer>, Status> {
+        Ok(self.ask(question, 0..u64::MAX, steps).await?.into_iter().next())
     }
 
     /// Sends the progress and the notes of a question, and returns its other answers.

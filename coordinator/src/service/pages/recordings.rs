@@ -91,7 +91,9 @@ impl RecordingSummary {
     fn new(recording: &Recording) -> RecordingSummary {
         RecordingSummary {
             view: RecordingView::new(&recording.row, &recording.manifest, is_current(&recording.row)),
-            failure: RunFailure::from_labels(&recording.manifest.labels).map(|failure| failure.reason),
+            failure: RunFailure::from_labels(&recording.manifest.labels)
+                .filter(|_| recording.row.state != RecordingState::Recording)
+                .map(|failure| failure.reason),
             console_hit: None,
         }
     }
@@ -121,6 +123,23 @@ impl RecordingPages {
         self.add_results(&mut summaries).await?;
         let [summary] = summaries;
         Ok(summary)
+    }
+
+    /// Parses the text of the search field, which is a selector or the name of a recording.
+    pub async fn parse_search(&self, caller: &Caller, text: &str) -> Result<Selector, Status> {
+        if text.is_empty() {
+            return Ok(Selector::default());
+        }
+        if !text.contains(['=', ',']) && !RecordingView::FIELDS.contains(&text) {
+            let named =
+                self.listing(caller, v1::ListRequest { name: text.into(), ..Default::default() }).await?;
+            if named.recordings.iter().any(|recording| recording.manifest.name == text)
+                && let Ok(selector) = format!("name={text}").parse()
+            {
+                return Ok(selector);
+            }
+        }
+        text.parse::<Selector>().map_err(|error| Status::invalid_argument(error.to_string()))
     }
 
     /// Sends one page of the recordings that answer a question. Reads only as far back as it must to fill the page.

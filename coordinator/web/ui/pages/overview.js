@@ -1,19 +1,23 @@
-// The overview: the cluster's health, its batches and nodes, and recent findings.
+// The overview: failed and flaky tests, the cluster's health, its batches and nodes, and recent findings.
 
-/** @import {Context, Health, Overview, Task, WorkerNode} from "../types.js" */
+/** @import {Context, Health, Overview, Task, TestGrid, WorkerNode} from "../types.js" */
 
 import { h } from "../dom.js";
 import { compact, counted, size } from "../format.js";
 import { batchList, findingList, recordingLink } from "../results.js";
+import { failureList, testGrid } from "../test-grid.js";
 import { badge, card, empty, facts, heading, live, page, time, toneOf } from "../widgets.js";
 
 /** @type {Record<string, string>} */
 const LEVELS = { ok: "OK", unused: "Not used" };
+/** The number of tests, and of messages, that the overview lists. */
+const [TESTS_MAX, MESSAGES_MAX] = [8, 4];
 
 /** @param {Context} context */
 export function overview({ signal, command }) {
   return [
     heading("Overview"),
+    live("tests?failed=true", signal, failedTests, () => 5000),
     live("health", signal, tiles, () => 5000),
     live(
       "overview",
@@ -21,6 +25,30 @@ export function overview({ signal, command }) {
       (/** @type {Overview} */ reply) => columns(reply, command),
       () => 1500,
     ),
+  ];
+}
+
+/** @param {TestGrid} grid */
+function failedTests(grid) {
+  const { tests, failures } = grid;
+  /** @type {(hidden: number, text: string) => HTMLElement} */
+  const link = (hidden, text) => h("a", { href: page(["tests"]) }, hidden > 0 ? `${hidden} more` : text);
+  const hasUnread = grid.total > grid.page_rows;
+  const none = hasUnread
+    ? "The tests that failed last have passed since."
+    : "No test has failed in its latest stored run.";
+  return [
+    card(
+      "Failed and flaky tests",
+      link(hasUnread ? 0 : tests.length - TESTS_MAX, "All tests"),
+      tests.length > 0 ? testGrid(tests.slice(0, TESTS_MAX), grid) : h("p.body.muted", null, none),
+    ),
+    failures.length > 0 &&
+      card(
+        "Failures by message",
+        failures.length > MESSAGES_MAX && link(failures.length - MESSAGES_MAX, ""),
+        failureList(failures.slice(0, MESSAGES_MAX)),
+      ),
   ];
 }
 

@@ -7,12 +7,14 @@ import { address } from "../api.js";
 import { fill, h } from "../dom.js";
 import { counted, grouped, size } from "../format.js";
 import { ConsoleView } from "../recording/console.js";
+import { diffCard } from "../recording/diff.js";
 import { flameGraph } from "../recording/flame-graph.js";
 import { moment } from "../recording/moment.js";
 import { Place } from "../recording/place.js";
 import { searchCard } from "../recording/search.js";
+import { taskListCard } from "../recording/task-list.js";
 import { timeline } from "../recording/timeline.js";
-import { labels, outcome, resultDetail, verification } from "../results.js";
+import { labels, lastReplay, outcome, resultDetail, verification } from "../results.js";
 import {
   badge,
   card,
@@ -28,6 +30,9 @@ import {
   time,
   tlsHint,
 } from "../widgets.js";
+
+/** The length up to which a failed run is explained without a request. That takes a dozen replays. */
+const SHORT_RUN_INSTRUCTIONS = 1_000_000_000;
 
 /** @param {Context} context */
 export function recording(context) {
@@ -51,7 +56,7 @@ export function recording(context) {
  * Returns the parts of the page that look inside the recording, and connects them.
  * @type {(recording: Recording, context: Context) => Child}
  */
-function inside({ id, state, committed_events, committed_icount }, context) {
+function inside({ id, state, outcome, committed_events, committed_icount }, context) {
   if (state === "recording") {
     return card("Timeline", null, empty("The guest is still running", "The timeline appears when the recording ends."));
   }
@@ -60,6 +65,12 @@ function inside({ id, state, committed_events, committed_icount }, context) {
   const [output, selected, events] = [new ConsoleView(place), moment(place), h("div")];
   /** @type {import("../recording/timeline.js").TimelineView | undefined} */
   let chart;
+  /** @type {number[]} */
+  let hits = [];
+  place.revealMoment = () => {
+    const { top } = selected.card.getBoundingClientRect();
+    if (top < 0 || top > innerHeight / 2) selected.card.scrollIntoView();
+  };
   const flames = flameGraph(place, (icounts) => chart?.zoomTo(icounts));
   const top = timeline(place, (view) => {
     chart = view;
@@ -70,21 +81,34 @@ function inside({ id, state, committed_events, committed_icount }, context) {
     view.onView = (icounts) => output.showRange(icounts);
     output.onScroll = (icounts) => view.markConsole(icounts);
     output.showRange(view.visibleIcounts);
+    view.markHits(hits);
     fill(events, view.events);
   });
-  const middle = h("div.columns.halves", null, h("div.stack", null, output.element, events), selected.card);
-  const search = searchCard(place, () => selected.card.scrollIntoView());
-  return [top, middle, selected.details, search, flames];
+  const search = searchCard(place, (icounts) => {
+    hits = icounts;
+    chart?.markHits(hits);
+  });
+  const middle = h("div.columns.beside", null, selected.card, h("div.stack", null, search, output.element, events));
+  const hasFailed = outcome === "failed";
+  const isExplained = hasFailed && committed_icount <= SHORT_RUN_INSTRUCTIONS;
+  const tasks = taskListCard(place, isExplained);
+  const parts = [top, middle, selected.details];
+  if (hasFailed) return [h("div.columns.halves", null, tasks, diffCard(place, isExplained)), ...parts, flames];
+  return [...parts, tasks, flames];
 }
 
 /** @type {(recording: Recording, history: HTMLElement, context: Context) => Child} */
 function render(recording, history, context) {
   const { command } = context;
-  const { id, archived, proved_by, proved_unix_ms, result } = recording;
+  const { id, archived, proved_by, proved_unix_ms } = recording;
   const top = heading(recording.name, {
     parents: [["Recordings", page(["recordings"])]],
-    status: [outcome(recording), verification(recording)],
-    below: [facts(h("code", null, id), time(recording.created_unix_ms), recording.failure), labels(recording)],
+    status: [outcome(recording), verification(recording)].flat(),
+    below: [
+      recording.failure && h("code.message", null, recording.failure),
+      facts(h("code", null, id), time(recording.created_unix_ms)),
+      labels(recording),
+    ],
   });
   const details = properties([
     ["Unreplayable", recording.unreplayable_reason],
@@ -94,7 +118,7 @@ function render(recording, history, context) {
     ["Log", `${counted(recording.committed_events, "event")} in ${size(recording.bytes_stored)}`],
     ["Snapshots", grouped(recording.snapshots)],
     ["Archive", archived && (archived.is_here ? "Archived, and still on the replicas" : "Only in the archive")],
-    ["Last replay", result && badge(result)],
+    ["Last replay", lastReplay(recording)],
     ["Last match", proved_unix_ms !== undefined && [time(proved_unix_ms), " on ", h("code", null, proved_by)]],
   ]);
   const commands = [`replay ${id.slice(0, 8)}`, `debug ${id.slice(0, 8)} --at end`].map((words) =>

@@ -5,8 +5,8 @@
 import { address } from "../api.js";
 import { h } from "../dom.js";
 import { capitalized, compact, counted, grouped, withoutColours } from "../format.js";
-import { labels, outcome, verification } from "../results.js";
-import { badge, empty, heading, page, searching, table, time } from "../widgets.js";
+import { labels, lastReplay, outcome, verification } from "../results.js";
+import { empty, heading, navigate, page, searching, table, time } from "../widgets.js";
 
 /** @param {Context} context */
 export function recordings({ query, signal, command }) {
@@ -16,7 +16,7 @@ export function recordings({ query, signal, command }) {
     isFiltered
       ? empty(
           `No ${query.has("after") ? "older " : ""}recording matches`,
-          "Selectors and console text are case-sensitive. For a name, type name=NAME.",
+          "Selectors and console text are case-sensitive.",
         )
       : empty("No recordings yet", "Make one with ", h("code", null, command("record builtin --name first")), ".");
   const list = searching(address(["recordings"], { ...asked, after: query.get("after") }), signal, {
@@ -39,21 +39,19 @@ function form(asked) {
   /** @param {Event} event */
   function submit(event) {
     event.preventDefault();
-    const [oldURL, hash] = [
-      location.href,
-      page(["recordings"], { selector: selector.value.trim(), console: printed.value }),
-    ];
-    if (location.hash === hash) dispatchEvent(new HashChangeEvent("hashchange", { oldURL, newURL: oldURL }));
-    else location.hash = hash;
+    navigate(page(["recordings"], { selector: selector.value.trim(), console: printed.value }));
   }
-  const fields = [h("label.field", null, "Selector", selector), h("label.field", null, "Console text", printed)];
+  const fields = [
+    h("label.field", null, "Selector or name", selector),
+    h("label.field", null, "Console text", printed),
+  ];
   return h("form.query", { submit, role: "search" }, fields, h("button.primary", null, "Search"));
 }
 
 /** @type {(recordings: Recording[], wanted: string) => HTMLElement} */
 function results(recordings, wanted) {
   const row = (/** @type {Recording} */ recording) => {
-    const { id, name, console_hit: hit, failure, result, committed_icount } = recording;
+    const { id, name, console_hit: hit, failure, committed_icount } = recording;
     const pieces = withoutColours(hit?.text ?? "").split(wanted);
     const line = pieces.map((piece, at) => [at > 0 && h("mark", null, wanted), piece]);
     return [
@@ -65,14 +63,14 @@ function results(recordings, wanted) {
       ],
       outcome(recording),
       verification(recording),
-      result && badge(result),
+      lastReplay(recording),
       h("span", { title: grouped(committed_icount) }, compact(committed_icount)),
       time(recording.created_unix_ms),
     ];
   };
   const columns = [
     "Recording.wide",
-    "Run.tight",
+    "Outcome.tight",
     "Verification.tight",
     "Last replay.tight",
     "Instructions.number.minor",

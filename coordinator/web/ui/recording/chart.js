@@ -1,10 +1,10 @@
-// Draws the timeline: instructions against guest time, and below that one lane for each thread role and each CPU.
+// Draws the timeline: instructions against guest time, and below that one lane for each thread role or each task.
 
 /** @import {Point, TaskLanes, Timeline} from "../types.js" */
 
 import { h, visible } from "../dom.js";
 import { guestTime, scaled } from "../format.js";
-import { taskAt, taskColours } from "./tasks.js";
+import { taskNames, turns } from "./tasks.js";
 
 /**
  * @typedef {[number, number]} Interval
@@ -12,6 +12,7 @@ import { taskAt, taskColours } from "./tasks.js";
  * @property {Timeline} data The latest reply, which may be for other times than `view`.
  * @property {Interval} view The visible times.
  * @property {TaskLanes | null} tasks
+ * @property {number[]} hits The times of the search's hits.
  * @property {number} width
  * @property {Interval | null} moment The times of the selected icount. They differ if the guest is idle there.
  * @property {Interval | null} range
@@ -24,8 +25,9 @@ export const OVERVIEW_HEIGHT = 30;
 const LANES_TOP = 198;
 const ROW = 15;
 const ROLE_GAP = 8;
-const HEIGHT = LANES_TOP + 7 * ROW + 2 * ROLE_GAP + 2;
-const TASK_ROW = 20;
+const TASK_ROW = 17;
+const TASK_LANES_MAX = 24;
+const TASK_COLOURS = 7;
 const LETTER_PIXELS = 6.5;
 const CLASSES = { checkpoint: "checkpoints", async: "async", other: "other" };
 
@@ -125,62 +127,77 @@ function lanes({ data, view, width }, x) {
 }
 
 /**
- * Returns the CPU whose lane lies at this distance from the top of the chart.
- * @type {(tasks: TaskLanes | null, y: number) => string | undefined}
+ * Returns the number of the task lane at this distance from the top of the chart.
+ * @param {number} y
  */
-export const cpuAt = (tasks, y) => Object.keys(tasks?.cpus ?? {})[Math.floor((y - HEIGHT) / TASK_ROW)];
+export const taskLaneAt = (y) => Math.floor((y - LANES_TOP) / TASK_ROW);
 
 /**
- * Draws the task that each CPU runs at each pixel, and a key for the tasks with the most pixels.
- * @type {(scene: Scene, tasks: TaskLanes) => {parts: Element[], keys: Element[]}}
+ * Returns the runs of pixels at which each task has a CPU. Even the shortest turn gets a pixel.
+ * @type {(scene: Scene, lanes: TaskLanes) => Map<number, Interval[]>}
  */
-function taskLanes({ data, view, width }, tasks) {
+function taskPixels({ data, view, width }, lanes) {
   const [left, right] = edges(width);
-  const time = scale([0, right - left], view);
-  const icounts = Array.from({ length: right - left }, (_, pixel) =>
-    Math.round(interpolate(data.points, TIME, time(pixel + 0.5), ICOUNT)),
-  );
-  const rowsOfTasks = Object.keys(tasks.cpus).map((cpu) => ({
-    cpu,
-    running: icounts.map((icount) => taskAt(tasks, cpu, icount)),
-  }));
-  const shown = rowsOfTasks.flatMap(({ running }) => running.flatMap((task) => task?.name ?? []));
-  const colours = taskColours(tasks, shown);
-  const drawn = rowsOfTasks.flatMap(({ cpu, running }, row) => {
-    const top = HEIGHT + row * TASK_ROW;
-    /** @type {Interval} */
-    const rows = [top, top + TASK_ROW - 3];
-    const parts = [path("track", [box([left, right], rows)]), label("end", left - 8, top + 12, `CPU ${cpu}`)];
-    if (row === 0 && width >= 600) parts.push(label("role", 0, top + 12, "Processes"));
-    let start = left;
-    for (const [pixel, task] of running.entries()) {
-      if (task === running[pixel + 1]) continue;
-      const end = left + pixel + 1;
-      if (task) parts.push(path(`task-${colours.get(task.name) ?? "other"}`, [box([start, end], rows)]));
-      const letters = Math.floor((end - start - 3) / LETTER_PIXELS);
-      if (task && letters >= 4) {
-        const name = visible(task.name);
-        const text = name.length > letters ? `${name.slice(0, letters - 1)}…` : name;
-        parts.push(label("task", start + 3, top + 12, text));
-      }
-      start = end;
+  const time = scale([left, right], view);
+  const icountAt = (/** @type {number} */ x) => Math.floor(interpolate(data.points, TIME, time(x), ICOUNT));
+  /** @type {Map<number, Interval[]>} */
+  const pixels = new Map();
+  for (let [x, first] = [left, icountAt(left)]; x < right; x++) {
+    const last = icountAt(x + 1);
+    for (const { task } of turns(lanes, first, last)) {
+      const runs = pixels.get(task) ?? [];
+      const previous = runs.at(-1);
+      if (previous && previous[1] >= x) previous[1] = x + 1;
+      else runs.push([x, x + 1]);
+      pixels.set(task, runs);
     }
-    return parts;
-  });
-  const keys = [...colours].map(([name, colour]) => h(`span.key.task-${colour}`, null, name));
-  if (shown.some((name) => !colours.has(name))) keys.push(h("span.key.task-other", null, "others"));
-  return { parts: drawn, keys };
+    first = last;
+  }
+  return pixels;
 }
 
 /**
- * Returns the contents of the main chart, its height, and the keys of its tasks.
+ * Draws a lane for each task. If there are too many, it prefers those that run longest in view.
+ * @type {(scene: Scene, lanes: TaskLanes) => {parts: Element[], shown: number[], omitted: number}}
+ */
+function taskLanes(scene, lanes) {
+  const [left, right] = edges(scene.width);
+  const pixels = taskPixels(scene, lanes);
+  const all = [...lanes.tasks.keys()].filter((task) => lanes.tasks[task]?.address !== "0x0");
+  const length = (/** @type {number} */ task) =>
+    (pixels.get(task) ?? []).reduce((sum, [from, to]) => sum + to - from, 0);
+  const wanted = all.length <= TASK_LANES_MAX ? all : [...pixels.keys()].sort((a, b) => length(b) - length(a));
+  const shown = wanted.slice(0, TASK_LANES_MAX).sort((a, b) => a - b);
+  const names = taskNames(shown.flatMap((task) => lanes.tasks[task] ?? []));
+  const letters = Math.floor((left - 8) / LETTER_PIXELS);
+  const parts = shown.flatMap((task, row) => {
+    const top = LANES_TOP + row * TASK_ROW;
+    /** @type {Interval} */
+    const rows = [top + 1, top + TASK_ROW - 2];
+    const name = visible(names[row] ?? "");
+    // Keep the end, which has the id or the address.
+    const text = name.length > letters ? `${name.slice(0, letters >> 1)}…${name.slice(-((letters - 1) >> 1))}` : name;
+    const boxes = (pixels.get(task) ?? []).map((run) => box(run, rows));
+    return [
+      path("track", [box([left, right], rows)]),
+      path(`task-${task % TASK_COLOURS}`, boxes),
+      label("end.task", left - 8, top + 12, text),
+    ];
+  });
+  return { parts, shown, omitted: wanted.length - shown.length };
+}
+
+/**
+ * Returns the contents of the main chart, its height, the task of each lane, and the number of tasks without a lane.
  * @param {Scene} scene
  */
 export function chart(scene) {
   const { data, view, width, moment, range, tasks } = scene;
-  const height = HEIGHT + Object.keys(tasks?.cpus ?? {}).length * TASK_ROW;
   const [left, right] = edges(width);
-  const processes = tasks ? taskLanes(scene, tasks) : { parts: [], keys: [] };
+  const byTask = tasks?.tasks.length ? taskLanes(scene, tasks) : null;
+  const consoleTop = LANES_TOP + (byTask ? byTask.shown.length * TASK_ROW : 6 * ROW + ROLE_GAP) + ROLE_GAP;
+  const hitsTop = consoleTop + ROW;
+  const height = hitsTop + (scene.hits.length > 0 ? ROW : 0) + 2;
   const points = clipped(data.points, view);
   const [low, high] = [points[0]?.[ICOUNT] ?? 0, points.at(-1)?.[ICOUNT] ?? 0];
   /** @type {Interval} */
@@ -197,7 +214,15 @@ export function chart(scene) {
   const snapshots = data.snapshots
     .filter((icount) => icount >= low && icount <= high)
     .map((icount) => `M${x(interpolate(points, ICOUNT, icount, TIME))} ${y(icount) - 5}l5 5-5 5-5-5z`);
-  const consoleTop = HEIGHT - ROW - 2;
+  const hits = scene.hits
+    .filter((ns) => ns >= view[0] && ns <= view[1])
+    .map((ns) => `M${x(ns).toFixed(1)} ${hitsTop + 2}l4 10h-8z`);
+  const hitLane = [
+    path("track", [box([left, right], [hitsTop + 1, hitsTop + ROW - 2])]),
+    path("hits", hits),
+    label("end", left - 8, hitsTop + 11, width < 600 ? "Hits" : "hits listed"),
+    width >= 600 && label("role", 0, hitsTop + 11, "Search"),
+  ];
   const parts = [
     idleBands(points, x, [CURVE.top, CURVE.bottom]),
     path("grid", [
@@ -214,16 +239,16 @@ export function chart(scene) {
     width >= 600 && label("role", 0, CURVE.bottom + 17, "Guest time"),
     curve(points, x, y),
     path("snapshot", snapshots),
-    ...lanes(scene, x),
-    path("track", [box([left, right], [consoleTop + 4, HEIGHT - 6])]),
+    ...(byTask?.parts ?? lanes(scene, x)),
+    path("track", [box([left, right], [consoleTop + 4, hitsTop - 4])]),
     label("end", left - 8, consoleTop + 11, width < 600 ? "Console" : "lines shown"),
     width >= 600 && label("role", 0, consoleTop + 11, "Console"),
-    band("lines", scene.console, [consoleTop + 4, HEIGHT - 6]),
-    ...processes.parts,
+    band("lines", scene.console, [consoleTop + 4, hitsTop - 4]),
+    ...(scene.hits.length > 0 ? hitLane : []),
     band("range", range, [CURVE.top, height - 2]),
     band("moment", moment, [CURVE.top - 8, height - 2]),
   ];
-  return { parts, height, keys: processes.keys };
+  return { parts, height, shown: byTask?.shown ?? [], omitted: byTask?.omitted ?? 0 };
 }
 
 /**

@@ -42,7 +42,13 @@ export function memoryCard(place, state, signal, onLeave) {
   /** @param {Hit} hit */
   function goTo({ icount, cpu }) {
     // The same memory stays in view, although the stack pointer is another one there.
-    place.set({ at: icount, cpu, write: null, memory: place.text("memory") ?? `${memory?.address}:${length}` });
+    place.set({
+      at: icount,
+      cpu,
+      write: null,
+      frame: null,
+      memory: place.text("memory") ?? `${memory?.address}:${length}`,
+    });
     onLeave();
   }
   place.watch(

@@ -5,13 +5,18 @@ import { page } from "../widgets.js";
 /**
  * `from` and `to` are the visible guest times in nanoseconds. `at` is the icount of the selected moment, and `after` and
  * `before` are those of the selected range. `memory` is the memory to show, and `write` the memory to search.
- * `tasks` shows the lanes of tasks. The other keys are the fields of a search, and the icount from which it lists hits.
- * @typedef {"from" | "to" | "at" | "cpu" | "memory" | "write" | "after" | "before" | "tasks"
+ * `frame` is the number of a frame in the backtrace, or a source line. `watch` has the expressions to show there.
+ * `tasks` is 1 or 0 to show or hide the lanes of tasks, and `list` is the icount at which to list them. `diff` asks for a
+ * comparison. The other keys are the fields of a search, and the icount from which it lists hits.
+ * @typedef {"from" | "to" | "at" | "cpu" | "memory" | "write" | "after" | "before"
+ *   | "frame" | "watch" | "tasks" | "list" | "diff"
  *   | "question" | "name" | "print" | "if" | "process" | "start" | "until" | "last" | "backtrace" | "since"} Key
  * @typedef {Partial<Record<Key, string | number | null>>} Changes
  */
 
 export class Place {
+  /** Brings the moment into view. */
+  revealMoment = () => {};
   /** @type {Set<{keys: Key[], run: () => void}>} */
   #watchers = new Set();
   #values;
@@ -64,13 +69,14 @@ export class Place {
    * Changes the place. The browser's Back button undoes every change except zooming and panning. A held key makes
    * one change.
    * @param {Changes} changes
+   * @param {boolean} [isByUser] False for a change that the Back button should not undo.
    */
-  set(changes) {
+  set(changes, isByUser = true) {
     const changed = Object.entries(changes).filter(([key, value]) => String(value ?? "") !== (this.#values[key] ?? ""));
     if (changed.length === 0) return;
     const now = { keys: changed.map(([key]) => key).join(), ms: performance.now() };
     const isRepeated = now.keys === this.#last.keys && now.ms - this.#last.ms < 250;
-    const isStep = !isRepeated && changed.some(([key]) => key !== "from" && key !== "to");
+    const isStep = isByUser && !isRepeated && changed.some(([key]) => key !== "from" && key !== "to");
     this.#last = now;
     const replace = () => history.replaceState(null, "", this.href);
     clearTimeout(this.#timer);
@@ -87,7 +93,18 @@ export class Place {
    * @param {string | number | null} [cpu] The default is the CPU that runs there.
    */
   select(icount, cpu = null) {
-    this.set({ at: icount, write: null, cpu });
+    this.set({ at: icount, write: null, cpu, frame: null });
+  }
+
+  /**
+   * Selects a moment from another part of the page, and shows the source of `line` there.
+   * @param {number} icount
+   * @param {number | null} [cpu]
+   * @param {{file: string | null, line: number | null} | null} [line]
+   */
+  goTo(icount, cpu = null, line = null) {
+    this.set({ at: icount, write: null, cpu, frame: line?.file && line.line ? `${line.file}:${line.line}` : null });
+    this.revealMoment();
   }
 
   /**

@@ -42,10 +42,10 @@ function overwrittenNote(place, { overwritten, icount }) {
 }
 
 /**
- * `onLeave` is called when the user goes to the moment of a hit.
- * @type {(place: Place, onLeave: () => void) => HTMLElement}
+ * `onHits` is called with the icounts of the listed hits.
+ * @type {(place: Place, onHits: (icounts: number[]) => void) => HTMLElement}
  */
-export function searchCard(place, onLeave) {
+export function searchCard(place, onHits) {
   if (!place.context.session.is_replayer) return card("Search", null, needsReplayer("A search"));
   /** @type {(label: string, placeholder: string) => HTMLInputElement} */
   const field = (label, placeholder) =>
@@ -83,19 +83,17 @@ export function searchCard(place, onLeave) {
    */
   function row(hit, showsCpu, isOpen) {
     const { icount, cpu, at, related, syscall, text, value, kind, backtrace } = hit;
-    function click() {
-      place.select(icount, cpu);
-      onLeave();
-    }
-    const code = at && (at.function ? [functionName(at), " ", sourceLine(at)] : h("code", null, at.pc));
-    const caller = !syscall && related && `from ${related.function ?? related.pc}`;
+    const click = () => place.goTo(icount, cpu);
+    const code = at && (at.function ? [functionName(at), " ", sourceLine(at, true)] : h("code", null, at.pc));
+    const caller = !syscall && related && [`from ${related.function ?? related.pc} `, sourceLine(related, true)];
     const details = facts(showsCpu && `CPU ${cpu}`, ...(kind === "call" ? [caller] : [kind, text ?? value]));
     return [
       h("button.link", { click, "data-key": icount, "aria-current": isSelected(icount) }, grouped(icount)),
-      h("div", null, syscall ? h("code.name", null, syscall) : code, details),
       h(
         "div",
         null,
+        syscall ? h("code.name", null, syscall) : code,
+        details,
         valueList(hit),
         overwrittenNote(place, hit),
         backtrace.length > 0 &&
@@ -108,16 +106,17 @@ export function searchCard(place, onLeave) {
     const isBackward = place.text("last") !== null;
     if (isBackward) reply.sort((a, b) => b.icount - a.icount);
     const last = reply.at(-1);
-    if (!last) return empty("No hits", place.text("process") && "Press Processes on the timeline to see their names.");
+    if (!last) return empty("No hits", place.text("process") && "Press Tasks on the timeline to see their names.");
     // One instruction can have several hits, so a full reply leaves its last instruction to the next page.
     const isFull = reply.length === HITS_MAX;
     const isCut = isFull && last.icount !== reply[0]?.icount;
     const hits = isCut ? reply.filter((hit) => hit.icount !== last.icount) : reply;
     const next = { since: last.icount + Number(isBackward ? isCut : !isCut) };
     const more = isFull && h("button", { click: () => place.set(next) }, isBackward ? "Earlier hits" : "Later hits");
+    onHits(hits.map((hit) => hit.icount));
     const showsCpu = hits.some((hit) => hit.cpu);
     const list = table(
-      ["Instruction.number", "Where", "Values.wide"],
+      ["Instruction.number", "Where, and values.wide"],
       hits.map((hit, index) => row(hit, showsCpu, index === 0 && (isBackward || hits.length === 1))),
     );
     const unmatched = [...new Set(hits.flatMap((hit) => hit.unmatched ?? []))].join(", ");
@@ -135,6 +134,7 @@ export function searchCard(place, onLeave) {
     latestFirst.checked = place.text("last") !== null;
     backtraces.checked = place.text("backtrace") !== null;
     explain();
+    onHits([]);
     if (!place.text("question")) return fill(body);
     const parameters = {
       ...Object.fromEntries(KEYS.map((key) => [key, place.text(key)])),

@@ -1,40 +1,48 @@
-// Finds, colours and describes the task that a CPU runs at an icount.
+// Finds and names the tasks that the CPUs run.
 
 /** @import {GuestTask, TaskLanes} from "../types.js" */
 
-const COLOURS = 7;
-
-/** @type {(lanes: TaskLanes, cpu: string, icount: number) => GuestTask | undefined} */
-export function taskAt({ tasks, cpus, end }, cpu, icount) {
-  const switches = cpus[cpu] ?? [];
+/**
+ * Returns the index of the last switch at or before `icount`, or -1.
+ * @type {(switches: [number, number][], icount: number) => number}
+ */
+function switchAt(switches, icount) {
   let [low, high] = [0, switches.length];
   while (low < high) {
     const middle = (low + high) >> 1;
     if ((switches[middle]?.[0] ?? 0) <= icount) low = middle + 1;
     else high = middle;
   }
-  const task = tasks[switches[low - 1]?.[1] ?? -1];
-  return icount < (end ?? Infinity) && task?.address !== "0x0" ? task : undefined;
+  return low - 1;
 }
 
 /**
- * Gives different colours to the most frequent names. A name keeps its colour in every view, unless that is taken.
- * @type {(lanes: TaskLanes, names: string[]) => Map<string, number>}
+ * Returns each turn of a task on a CPU that includes an icount from `first` to `last`.
+ * @type {(lanes: TaskLanes, first: number, last: number) => Generator<{task: number, cpu: string, start: number, end: number}>}
  */
-export function taskColours({ tasks }, names) {
-  /** @type {Map<string, number>} */
-  const counts = new Map();
-  for (const name of names) counts.set(name, (counts.get(name) ?? 0) + 1);
-  /** @type {Map<string, number>} */
-  const colours = new Map();
-  for (const [name] of [...counts].sort((a, b) => b[1] - a[1]).slice(0, COLOURS)) {
-    let colour = tasks.findIndex((task) => task.name === name) % COLOURS;
-    while ([...colours.values()].includes(colour)) colour = (colour + 1) % COLOURS;
-    colours.set(name, colour);
+export function* turns({ tasks, cpus, end }, first, last) {
+  for (const [cpu, switches] of Object.entries(cpus)) {
+    for (let index = Math.max(switchAt(switches, first), 0); index < switches.length; index++) {
+      const [start, task] = switches[index] ?? [0, 0];
+      if (start > last) break;
+      const turn = { task, cpu, start, end: switches[index + 1]?.[0] ?? end ?? Infinity };
+      if (turn.end > first && tasks[task]?.address !== "0x0") yield turn;
+    }
   }
-  return colours;
 }
 
 /** @type {(task: GuestTask) => string} */
 export const taskText = ({ name, pid, tid }) =>
   pid === null ? `task ${name}` : `${name} (pid ${pid}${tid === pid ? "" : `, tid ${tid}`})`;
+
+/**
+ * Returns a name for each task, with its address if it would look like another.
+ * @param {GuestTask[]} tasks
+ */
+export function taskNames(tasks) {
+  const plain = (/** @type {GuestTask} */ task) => (task.pid === null ? task.name : taskText(task));
+  const namesakes = Map.groupBy(tasks, plain);
+  return tasks.map((task) =>
+    namesakes.get(plain(task))?.length === 1 ? plain(task) : `${plain(task)} (${task.address})`,
+  );
+}

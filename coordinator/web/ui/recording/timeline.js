@@ -8,8 +8,8 @@ import { address, answer, get, sleep } from "../api.js";
 import { fill, h } from "../dom.js";
 import { capitalized, counted, grouped, guestTime, percent } from "../format.js";
 import { asking, card, empty, facts, failure, note, table } from "../widgets.js";
-import { chart, cpuAt, edges, ICOUNT, IDLE, interpolate, OVERVIEW_HEIGHT, overview, TIME } from "./chart.js";
-import { taskAt, taskText } from "./tasks.js";
+import { chart, edges, ICOUNT, IDLE, interpolate, OVERVIEW_HEIGHT, overview, TIME, taskLaneAt } from "./chart.js";
+import { taskText, turns } from "./tasks.js";
 
 /** The shortest view. An instruction takes at least a nanosecond. */
 const VIEW_NS_MIN = 20;
@@ -39,13 +39,16 @@ export class TimelineView {
   #consoleIcounts = null;
   /** @type {TaskLanes | null} */
   #tasks = null;
-  #taskKeys = h("div.legend");
+  /**
+   * The task of each lane.
+   * @type {number[]}
+   */
+  #lanes = [];
+  /** @type {number[]} */
+  #hits = [];
+  #omittedTasks = h("div.facts");
   #taskStatus = h("div");
-  #taskButton = h(
-    "button",
-    { click: () => this.#place.set({ tasks: this.#place.text("tasks") ? null : 1 }) },
-    "Processes",
-  );
+  #taskButton = h("button", { click: () => this.#place.set({ tasks: this.#wantsTasks ? 0 : 1 }) }, "Tasks");
   #place;
   #whole;
   #data;
@@ -95,13 +98,27 @@ export class TimelineView {
       this.#whole.caveat && note(`${capitalized(this.#whole.caveat)}.`),
       this.#problem,
       this.#taskStatus,
-      h("div.body.timeline", null, this.#chart, this.#strip, this.#taskKeys, legend, h("p.facts.minor", null, HELP)),
+      h(
+        "div.body.timeline",
+        null,
+        this.#chart,
+        this.#strip,
+        this.#omittedTasks,
+        legend,
+        h("p.facts.minor", null, HELP),
+      ),
     );
   }
 
   /** @param {Interval | null} icounts */
   markConsole(icounts) {
     this.#consoleIcounts = icounts;
+    this.#draw();
+  }
+
+  /** @param {number[]} icounts */
+  markHits(icounts) {
+    this.#hits = icounts;
     this.#draw();
   }
 
@@ -119,6 +136,10 @@ export class TimelineView {
   get visibleIcounts() {
     const [from, to] = this.#view;
     return from === 0 && to === this.#end ? null : [this.#icountAt(from), this.#icountAt(to)];
+  }
+
+  get #wantsTasks() {
+    return this.#place.context.session.is_replayer && (this.#place.text("tasks") ?? "0") !== "0";
   }
 
   get #end() {
@@ -227,7 +248,7 @@ export class TimelineView {
    * @param {AbortSignal} signal
    */
   #showTasks(signal) {
-    const isWanted = this.#place.text("tasks") !== null;
+    const isWanted = this.#wantsTasks;
     this.#taskButton.ariaPressed = String(isWanted);
     /** @param {TaskLanes | null} tasks */
     const render = (tasks) => {
@@ -235,12 +256,12 @@ export class TimelineView {
       this.#draw();
       if (tasks?.tasks.length === 0) return note("The guest never starts a task.");
       return tasks?.end
-        ? note(`There are too many switches, so the processes end at instruction ${grouped(tasks.end)}.`)
+        ? note(`There are too many switches, so the lanes end at instruction ${grouped(tasks.end)}.`)
         : null;
     };
     render(null);
     const path = address(["recordings", this.#place.id, "tasks"]);
-    fill(this.#taskStatus, isWanted && asking(path, signal, { doing: "Following the processes", render }));
+    fill(this.#taskStatus, isWanted && asking(path, signal, { doing: "Following the tasks", render }));
   }
 
   #draw() {
@@ -248,9 +269,11 @@ export class TimelineView {
     if (edges(width)[1] <= edges(width)[0]) return;
     const [after, before] = [this.#place.number("after"), this.#place.number("before")];
     const range = after === null && before === null ? null : this.#times([after ?? 0, before ?? this.#place.end]);
-    const { parts, height, keys } = chart({
+    const { parts, height, shown, omitted } = chart({
       data: this.#data,
       tasks: this.#tasks,
+      // A hit follows any idle time at its icount.
+      hits: this.#hits.flatMap((icount) => this.#times([icount + 1, icount + 1])?.[0] ?? []),
       view: this.#view,
       width,
       moment: this.#moment,
@@ -259,7 +282,8 @@ export class TimelineView {
     });
     this.#chart.setAttribute("height", String(height));
     this.#chart.replaceChildren(...parts.filter((part) => part instanceof Element));
-    fill(this.#taskKeys, keys);
+    this.#lanes = shown;
+    fill(this.#omittedTasks, omitted > 0 && `Zoom in to see the lanes of ${counted(omitted, "more task")}.`);
     this.#strip.replaceChildren(...overview(this.#whole, this.#view, width));
   }
 
@@ -306,7 +330,7 @@ export class TimelineView {
       const ns = this.#timeAt(event, this.#view);
       const icount = this.#icountAt(ns);
       const lanes = this.#tasks;
-      const running = lanes ? Object.keys(lanes.cpus).flatMap((cpu) => taskAt(lanes, cpu, icount) ?? []) : [];
+      const running = lanes ? [...turns(lanes, icount, icount)].flatMap(({ task }) => lanes.tasks[task] ?? []) : [];
       const parts = [...running.map(taskText), guestTime(ns, (to - from) / 1000), `instruction ${grouped(icount)}`];
       fill(this.#pointer, parts.join(" · "));
       if (!pressed || (!this.#dragged && Math.abs(event.clientX - pressed.clientX) < DRAG_PIXELS)) return;
@@ -316,9 +340,8 @@ export class TimelineView {
     });
     this.#chart.addEventListener("pointerup", (event) => {
       const [after, before] = (this.#dragged ?? []).map((ns) => this.#icountAt(ns));
-      const cpu = cpuAt(this.#tasks, event.clientY - this.#chart.getBoundingClientRect().top);
       if (after !== before) this.#place.set({ after, before });
-      else if (pressed) this.#place.select(this.#icountAt(this.#timeAt(event, this.#view)), cpu);
+      else if (pressed) this.#selectAt(event);
       endDrag();
     });
     this.#chart.addEventListener("pointercancel", endDrag);
@@ -333,6 +356,24 @@ export class TimelineView {
     };
     this.#strip.addEventListener("pointerdown", follow);
     this.#strip.addEventListener("pointermove", follow);
+  }
+
+  /**
+   * Selects the moment under the pointer. In a task's lane, that is the nearest one at which the task runs.
+   * @param {PointerEvent} event
+   */
+  #selectAt(event) {
+    const [from, to] = this.#view;
+    const ns = this.#timeAt(event, this.#view);
+    const icount = this.#icountAt(ns);
+    const task = this.#lanes[taskLaneAt(event.clientY - this.#chart.getBoundingClientRect().top)];
+    const reach = ((to - from) * DRAG_PIXELS) / this.#chart.clientWidth;
+    const near = this.#tasks ? [...turns(this.#tasks, this.#icountAt(ns - reach), this.#icountAt(ns + reach))] : [];
+    const own = near.filter((turn) => turn.task === task);
+    const [nearest] = own
+      .map(({ cpu, start, end }) => ({ cpu, at: Math.min(Math.max(icount, start), end - 1) }))
+      .sort((a, b) => Math.abs(a.at - icount) - Math.abs(b.at - icount));
+    this.#place.select(nearest?.at ?? icount, nearest?.cpu);
   }
 
   /** @param {WheelEvent} event */

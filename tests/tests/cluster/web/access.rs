@@ -56,6 +56,20 @@ const REQUESTS: &[(&str, [u16; 7])] = &[
     ("GET /api/recordings/{other-recording}/hits?question=traps", UNSCOPED_REPLAYERS),
     ("GET /api/recordings/{recording}/tasks", REPLAYERS),
     ("GET /api/recordings/{other-recording}/tasks", UNSCOPED_REPLAYERS),
+    ("GET /api/recordings/{recording}/text?file=a.c", REPLAYERS),
+    ("GET /api/recordings/{other-recording}/text?file=a.c", UNSCOPED_REPLAYERS),
+    ("GET /api/recordings/{recording}/variables?at=5", REPLAYERS),
+    ("GET /api/recordings/{other-recording}/variables?at=5", UNSCOPED_REPLAYERS),
+    ("GET /api/recordings/{recording}/step?at=5", REPLAYERS),
+    ("GET /api/recordings/{other-recording}/step?at=5", UNSCOPED_REPLAYERS),
+    ("GET /api/recordings/{recording}/task-list?at=5", REPLAYERS),
+    ("GET /api/recordings/{other-recording}/task-list?at=5", UNSCOPED_REPLAYERS),
+    ("GET /api/recordings/{recording}/diff", REPLAYERS),
+    ("GET /api/recordings/{other-recording}/diff", UNSCOPED_REPLAYERS),
+    ("GET /api/recordings/{recording}/interleavings?good={other-recording},{other-recording}", REPLAYERS),
+    ("GET /api/recordings/{other-recording}/interleavings?good={recording},{recording}", UNSCOPED_REPLAYERS),
+    ("GET /api/tests", READERS),
+    ("GET /api/tests?selector=team%3Db", READERS),
     ("POST /api/batches/{batch}/cancel", REPLAYERS),
     ("POST /api/batches/policy_p_1_audit/cancel", [403, 403, 403, 200, 200, 403, 401]),
     ("POST /api/batches/{batch}/retry", REPLAYERS),
@@ -105,9 +119,12 @@ async fn each_user_gets_the_documented_access_to_each_route() {
             assert!(!(leaks && ["scoped", ""].contains(&user)), "{user}: {line}: {body}");
         }
     }
-    for path in ["overview", "batches", "recordings", "recordings?selector=name%3Dsecre"] {
+    for path in ["overview", "batches", "tests", "recordings", "recordings?selector=name%3Dsecre"] {
         assert!(site.request("reader", &format!("GET /api/{path}"), &[]).1.contains("secret"), "{path}");
     }
+    let compare = format!("GET /api/recordings/{recording}/interleavings?good={recording},{other_recording}");
+    let [scoped, unscoped] = ["scoped", "replayer"].map(|user| site.request(user, &compare, &[]).1);
+    assert!(!scoped.contains("item") && unscoped.contains("item"), "{scoped} {unscoped}");
 
     tokens_and_delegation_grant_no_more_than_their_role(&site, &batch);
     other_sites_are_refused(&site, &batch);

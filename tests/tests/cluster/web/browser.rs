@@ -3,7 +3,7 @@
 use super::{Site, text};
 use heddle_tests::assembler::Assembler;
 use heddle_tests::{root, run, skip};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::path::Path;
 use std::process::Command;
 
@@ -67,26 +67,80 @@ fn chromium() -> Option<std::path::PathBuf> {
     found
 }
 
+fn run_script(site: &Site, name: &str, given: &Value) {
+    let mut node = Command::new("node");
+    // Chromium leaves files in its home directory.
+    node.env("HOME", site.dir.path()).arg(root().join("tests/web").join(name)).arg(given.to_string());
+    run(&mut node, b"").expect(0);
+}
+
+/// Compiles a copy of a guest in `tests/guests/answers`. The copy is in `src`, and ends with markup.
+fn build(site: &Site, source: &str, elf: &str) {
+    let guests = root().join("tests/guests/answers");
+    let dir = site.dir.path().join("src");
+    std::fs::create_dir_all(&dir).unwrap();
+    let text = std::fs::read_to_string(guests.join(source)).unwrap();
+    std::fs::write(dir.join(source), format!("{text}// {MARKUP}\n").replace('\n', "\r\n")).unwrap();
+    std::fs::write(dir.join("guest.ld"), "SECTIONS { . = 0x80000000; .text : { *(.start) *(.text*) } }")
+        .unwrap();
+    let options = "-g -O2 -nostdlib -march=rv64imac_zicsr -mabi=lp64 -mcmodel=medany -Tguest.ld -include";
+    let mut gcc = Command::new("riscv64-unknown-elf-gcc");
+    gcc.current_dir(dir).args(options.split(' ')).arg(guests.join("riscv.h"));
+    run(gcc.args([source, "-o", &format!("../{elf}")]), b"").expect(0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn browser_leads_from_failed_tests_to_their_source_lines() {
+    let Some((chromium, _)) = chromium().zip(Assembler::new()) else { return };
+    let site = Site::start().await;
+    build(&site, "chaos.c", "racy.elf");
+    build(&site, "waits.c", "waits.elf");
+    let qemu = "qemu-system-riscv64 -M virt -m 16 -bios none -display none -nic none -icount shift=5 -kernel";
+    let mut exec = site.command("exec --sources src --chaos=1 --repeat 200 --until-fail -- env");
+    let racy = run(exec.arg("HEDDLE_TEST=wakeup").args(qemu.split(' ')).arg("racy.elf"), b"").expect(1);
+    let diff = racy.err.lines().find_map(|line| line.split_once("to find the cause: heddle ")).unwrap().1;
+    let diff = site.heddle(&format!("{diff} -o json")).json();
+    let mut record = site.command("record builtin --name hang --kernel waits.elf --success-code 7 --label");
+    assert_ne!(run(record.arg(format!("test={MARKUP}")), b"").code, 0);
+
+    // A moved tree is found, and a file that is only on the server's disk stays there.
+    let file = site.dir.path().canonicalize().unwrap().join("src/waits.c").display().to_string();
+    let text = |file: &str| site.lines(&format!("recordings/{}/text?file={file}", site.id("hang")));
+    assert_eq!(text(&file), [json!({"end": true})]);
+    site.heddle("symbols hang --sources tls").expect(4);
+    std::fs::rename(site.dir.path().join("src"), site.dir.path().join("moved")).unwrap();
+    let moved = site.dir.path().join("moved/waits.c");
+    std::fs::write(&moved, std::fs::read(&moved).unwrap()).unwrap();
+    assert!(site.heddle("symbols hang --sources moved").expect(0).err.contains("may have been edited"));
+    assert_eq!(
+        text(&root().join("tests/guests/answers/riscv.h").display().to_string()),
+        [json!({"end": true})]
+    );
+    let exported = site.heddle("export hang --to exported").expect(0).err;
+    site.heddle("delete recording hang").expect(0);
+    site.heddle(&format!("import {}", exported.trim().strip_prefix("exported ").unwrap())).expect(0);
+
+    let steps = diff["interleavings"][0]["steps"].as_array().unwrap();
+    let given = json!({
+        "chromium": chromium,
+        "url": site.url,
+        "token": site.token("replayer"),
+        "markup": MARKUP,
+        "race": Vec::from_iter(steps.iter().map(|step| &step["icount"])),
+        "tasks": site.heddle("state hang --tasks -o json").expect(0).json()["tasks"],
+    });
+    run_script(&site, "suite.mjs", &given);
+    site.cluster.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn browser_shows_tasks_and_values() {
     let Some((chromium, _)) = chromium().zip(Assembler::new()) else { return };
     let site = Site::start().await;
-    let elf = site.dir.path().join("tasks.elf");
-    std::fs::write(
-        site.dir.path().join("guest.ld"),
-        "SECTIONS { . = 0x80000000; .text : { *(.start) *(.text*) } }",
-    )
-    .unwrap();
-    let options =
-        "-g -O2 -nostdlib -march=rv64imac_zicsr -mabi=lp64 -mcmodel=medany -include riscv.h tasks.c -T";
-    let mut gcc = Command::new("riscv64-unknown-elf-gcc");
-    gcc.current_dir(root().join("tests/guests/answers")).args(options.split(' '));
-    run(gcc.arg(site.dir.path().join("guest.ld")).arg("-o").arg(&elf), b"").expect(0);
-    site.heddle(&format!("record builtin --name tasks --kernel {}", elf.display())).expect(0);
+    build(&site, "tasks.c", "tasks.elf");
+    site.heddle("record builtin --name tasks --kernel tasks.elf").expect(0);
     let given = json!({ "chromium": chromium, "url": site.url, "token": site.token("replayer") });
-    let mut node = Command::new("node");
-    node.env("HOME", site.dir.path()).arg(root().join("tests/web/tasks.mjs")).arg(given.to_string());
-    run(&mut node, b"").expect(0);
+    run_script(&site, "tasks.mjs", &given);
     site.cluster.stop().await;
 }
 
@@ -123,9 +177,6 @@ async fn browser_walks_from_the_overview_to_findings_and_recordings() {
         "builtin": { "values": [0x11, 0x19], "instruction": "lw s1, 0(t0)", "place": place, "debug": debug },
         "qemu": { "values": [0x11, 0x15], "instruction": "lw s1,0(t0)", "place": place, "debug": hunt["next"] },
     });
-    let mut node = Command::new("node");
-    // Chromium leaves files in its home directory.
-    node.env("HOME", site.dir.path()).arg(root().join("tests/web/walk.mjs")).arg(given.to_string());
-    run(&mut node, b"").expect(0);
+    run_script(&site, "walk.mjs", &given);
     site.cluster.stop().await;
 }

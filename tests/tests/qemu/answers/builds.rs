@@ -1,6 +1,6 @@
 //! Compares the answers of QEMU builds without modules with those of the distribution's build.
 
-use super::{Board, CORTEX_M, Guest, RISCV64, X86_64, sources};
+use super::{Board, CORTEX_M, Guest, RISCV64, Ui, X86_64, sources, steps};
 use heddle_tests::{CommandOutput, only_if_full, qemu_copy, qemu_path, root, run};
 use serde_json::Value;
 use std::path::PathBuf;
@@ -183,4 +183,17 @@ fn a_stripped_build_lists_the_same_tasks() {
         [installed, stripped].map(|build| build.ask(&guest, "state guest --tasks").json());
     assert_eq!(expected["cycles"][0][1]["name"], "right");
     assert_eq!(limited["tasks"], expected["tasks"]);
+}
+
+#[test]
+fn a_stripped_build_takes_the_same_steps() {
+    let Some(guest) = Guest::new(CORTEX_M) else { return };
+    guest.build_kernel(&format!("{} -O0", sources("steps.c")));
+    let installed = Build::new(root().join("target/qemu10/qemu-system-arm"));
+    let stripped = Build::new(qemu_copy::stripped(&installed.program, guest.dir.path().join("stripped")));
+    installed.record(&guest, "--name guest");
+    let hits = |question: &str| comparable(&installed.ask(&guest, &format!("query guest {question}")));
+    let mut heddle = guest.embedded.command_with_qemu(&stripped.program);
+    heddle.env("XDG_CACHE_HOME", stripped.cache.path());
+    steps::check_walk(hits, || Ui::start(&guest, heddle));
 }

@@ -1,9 +1,7 @@
 //! Records `cpus.c` on three CPUs, and compares the answers with the guest's own counts for each CPU.
 
-use super::{AARCH64, Board, Guest, RISCV64, X86_64, functions, number, sources};
-use heddle_tests::{Child, page};
+use super::{AARCH64, Board, Guest, RISCV64, Ui, X86_64, functions, number, sources};
 use serde_json::{Value, json};
-use std::io::{BufRead, BufReader};
 
 /// The guest's `ROUNDS` and `UPDATES`.
 const ROUNDS: u64 = 5;
@@ -101,17 +99,8 @@ fn check_states(guest: &Guest, claims: &[Value]) {
 fn check_report(guest: &Guest) {
     let handler = guest.hits("calls on_fault").into_iter().rfind(|hit| hit["cpu"] == 2).unwrap();
     let state = guest.state(&format!("--at {}", handler["icount"]));
-    let mut ui = Child::spawn_undrained(guest.embedded.command().args(["ui", "--no-open", "--port", "0"]));
-    let mut url = String::new();
-    BufReader::new(ui.stdout()).read_line(&mut url).unwrap();
-    let path = format!(
-        "{}api/recordings/{}/source?at={}",
-        url.trim(),
-        handler["id"].as_str().unwrap(),
-        handler["icount"]
-    );
-    let (_, body) = tokio::runtime::Runtime::new().unwrap().block_on(page(&path, None));
-    let report: Value = serde_json::from_str(&body).unwrap();
+    let report =
+        Ui::start(guest, guest.embedded.command()).get(&format!("source?at={}", handler["icount"])).remove(0);
     assert_eq!(report["backtrace"], state["backtrace"]);
     assert!(functions(&report).contains(&"claim"), "{report}");
 }
