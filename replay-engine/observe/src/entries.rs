@@ -129,8 +129,10 @@ impl Entries {
             .take(|&[first, second, digest]| digest == registers && may_continue(first, second))
             .or_else(|| stopped.take(|&[first, _, digest]| digest == registers && first == 0));
         if pc != function {
-            // A handler that completes an instruction may change a register.
-            known.or_else(|| stopped.take(|&[_, second, _]| second == pc));
+            // A handler that completes an instruction may change a register. After a call or a branch, the second address
+            // is elsewhere, and another thread may just as well continue there.
+            known
+                .or_else(|| stopped.take(|&[first, second, _]| second == pc && is_near_entry(second, first)));
             return None;
         }
         known.or_else(|| {
@@ -297,6 +299,16 @@ mod tests {
         entries.stop(Some(200), [200, 204], 1);
         assert_eq!(entries.resume(204, 200, 2, false), None);
         assert_eq!(entries.resume(200, 200, 1, false), Some(true));
+    }
+
+    #[test]
+    fn thread_at_a_return_address_is_not_taken_for_one_that_is_making_the_call() {
+        let mut entries = Entries::default();
+        entries.stop(None, [200, 108], 1);
+        assert_eq!(entries.resume(108, 100, 2, false), None);
+        entries.stop(Some(200), [200, 212], 3);
+        assert_eq!(entries.resume(200, 200, 1, false), Some(true));
+        assert!(entries.ambiguous.is_empty());
     }
 
     #[test]
