@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 /// The releases that have a directory in `tests/released`.
-pub const RELEASES: [&str; 4] = ["0.4.0", "0.5.0", "0.6.0", "0.7.0"];
+pub const RELEASES: [&str; 5] = ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"];
 
 /// Returns the lines of a release's list, or `None` if the release has no such list.
 pub fn released(release: &str, list: &str) -> Option<BTreeSet<String>> {

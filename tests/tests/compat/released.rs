@@ -7,9 +7,10 @@ mod json;
 
 use heddle_cli::local::ClusterFile;
 use heddle_node::qemu::install::builds::QemuBuild;
-use heddle_tests::{Child, Embedded, is_full, leave_out, root, run, skip};
+use heddle_tests::{Child, Embedded, is_full, leave_out, page, root, run, skip};
 use serde_json::Value;
 use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -269,6 +270,48 @@ fn builtin_recordings_of_0_7_0_replay_and_keep_their_outcome() {
     }
     let passed = heddle.heddle(&["get", "recordings", "-l", "outcome=passed", "-o", "name"]).expect(0).out;
     assert_eq!(passed, "tasks\nraces\n");
+}
+
+#[test]
+fn qemu_recordings_of_0_8_0_replay_from_their_snapshots() {
+    for (name, program, events) in
+        [("riscv", "qemu-system-riscv64", 4413), ("aarch64", "qemu-system-aarch64", 1012)]
+    {
+        let Some(heddle) = import_for_installed_qemu("0.8.0", name, events, program) else { continue };
+        replays(&heddle, name, &[5]);
+    }
+}
+
+#[test]
+fn qemu_recording_of_0_8_0_replays_with_semihosting() {
+    let Some(heddle) = import_for_installed_qemu("0.8.0", "cortex-m", 14, "qemu-system-arm") else { return };
+    assert_eq!(checked_roles(&heddle, "cortex-m", 1), 8);
+}
+
+/// In each round, the guest sends an ARP request, writes the reply to its disk, and prints a line.
+#[test]
+fn qemu_recording_of_0_8_0_replays_with_its_disk_and_network() {
+    let name = "disk-and-network";
+    let Some(heddle) = import_for_installed_qemu("0.8.0", name, 1673, "qemu-system-x86_64") else { return };
+    replays(&heddle, name, &[1, 4]);
+    let expected: String = (0..8).map(|round| format!("round {round}\n")).collect();
+    assert_eq!(heddle.heddle(&["replay", name, "--console"]).expect(0).out, expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recording_of_0_8_0_replays_and_keeps_its_attached_sources() {
+    let heddle = Embedded::default();
+    heddle.heddle(&["import", sample("0.8.0/waits.heddle").to_str().unwrap()]).expect(0);
+    assert_eq!(checked_roles(&heddle, "waits", 1), 163);
+    let recording = heddle.heddle(&["get", "recording", "waits", "-o", "json"]).expect(0).json();
+    let id = recording["id"].as_str().unwrap();
+
+    let mut ui = Child::spawn_undrained(heddle.command().args(["ui", "--no-open", "--port", "0"]));
+    let mut url = String::new();
+    BufReader::new(ui.stdout()).read_line(&mut url).unwrap();
+    let url = format!("{}api/recordings/{id}/text?file=/srv/heddle-0.8/src/waits.c", url.trim());
+    let (_, body) = page(&url, None).await;
+    assert!(body.contains("// Tasks that hang in a small kernel"), "{body}");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_proto::{Body, Chunk, Event, Hash, RecordingId, Role, v1};
-use heddle_storage::state::levels::PACKS;
+use heddle_storage::state::levels::{LEVEL, PACKS, RESUME};
 use heddle_store::wire::TrashScope;
 use heddle_store::{Route, StoreClient};
 use heddle_tests::stores::{Stores, free_port};
@@ -24,6 +24,7 @@ const V0_4_0: Release = Release { version: "0.4.0", level: 0, machine: None };
 const V0_5_0: Release = Release { version: "0.5.0", level: 2, machine: Some("2") };
 const V0_6_0: Release = Release { version: "0.6.0", level: 2, machine: Some("3") };
 const V0_7_0: Release = Release { version: "0.7.0", level: 2, machine: Some("3") };
+const V0_8_0: Release = Release { version: "0.8.0", level: 4, machine: Some("3") };
 
 struct Stored {
     id: RecordingId,
@@ -85,6 +86,11 @@ async fn replicas_upgrade_one_by_one_from_0_7_0() {
     upgrade_replicas(&V0_7_0).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_upgrade_one_by_one_from_0_8_0() {
+    upgrade_replicas(&V0_8_0).await;
+}
+
 /// Upgrades three replicas in turn. Each replica can still be downgraded until the cluster raises its feature
 /// level.
 async fn upgrade_replicas(release: &Release) {
@@ -107,7 +113,10 @@ async fn upgrade_replicas(release: &Release) {
         );
     }
     stores.stop(3).await;
-    assert_eq!(stores.identity(1), None, "the cluster is named only after all replicas are upgraded");
+    // The cluster's identity came with the same level as resumed recordings.
+    if release.level < RESUME {
+        assert_eq!(stores.identity(1), None, "the cluster is named only after all replicas are upgraded");
+    }
     stores.start(3, &[]);
     let identity = until("an identity", async || stores.identity(3)).await;
     until("one identity", async || (1..=2).all(|id| stores.identity(id) == Some(identity)).then_some(()))
@@ -120,9 +129,14 @@ async fn upgrade_replicas(release: &Release) {
         (serde_json::from_slice::<serde_json::Value>(&identity).ok()?["version"] == 6).then_some(())
     })
     .await;
-    // The old release refuses a directory that it cannot read, and the other replicas continue.
     stores.stop(2).await;
     stores.start_with_program(&old, 2, &[]);
+    if release.level == LEVEL {
+        // The upgrade has not raised the level, so the replica can still be downgraded.
+        all.push(store(&client, 10).await);
+        return check(&stores, &all).await;
+    }
+    // The old release refuses a directory that it cannot read, and the other replicas continue.
     let ended = stores.replica(2).ended().await;
     let output = stores.replica(2).stderr();
     assert!(!ended.success() && output.contains("has version"), "{ended}: {output}");
@@ -192,6 +206,11 @@ async fn components_work_with_those_of_0_6_0() {
 #[tokio::test(flavor = "multi_thread")]
 async fn components_work_with_those_of_0_7_0() {
     mix_components(&V0_7_0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn components_work_with_those_of_0_8_0() {
+    mix_components(&V0_8_0).await;
 }
 
 /// Records and replays with each combination of old and new components that occurs during an upgrade.

@@ -3,7 +3,7 @@
 use crate::emulator_bugs::{PC, Site};
 use crate::upgrades::{BLSI, CR2, RCR, qemu};
 use heddle_tests::qemu_copy::{self, Bug};
-use heddle_tests::run;
+use heddle_tests::{run, surface};
 use std::path::Path;
 use std::process::Command;
 
@@ -56,6 +56,22 @@ fn record(release: u32, arch: &str, options: &str, source: &str) -> Site {
 fn virt(release: u32, arch: &str, cpu: &str, code: &str) -> Site {
     let source = if arch == "aarch64" { ARM } else { RISCV }.replace("CODE", code);
     record(release, arch, &format!("-M virt -cpu {cpu} -m 16 -nographic -nic none -bios guest.bin"), &source)
+}
+
+#[test]
+fn hunt_and_replay_on_a_later_release_keep_their_keys() {
+    let site = pc(10, RCR);
+    let against = format!("-o json --against {}", qemu(11, "x86_64").display());
+    let hunt = site.heddle(&format!("hunt g --reproducer out {against}")).expect(3).json();
+    let mut keys = surface::keys("hunt", &hunt);
+    let batch = site.heddle(&format!("replay -l suite=s {against}")).expect(3).out;
+    let (result, summary) = batch.split_once('\n').unwrap();
+    for (name, line) in [("replay-batch", result), ("replay-batch-summary", summary)] {
+        keys.extend(surface::keys(name, &serde_json::from_str(line).unwrap()));
+    }
+    // These keys count the kinds of events, which depend on the timing of the recording.
+    keys.retain(|key| !key.contains(".checkpoints."));
+    surface::assert_keys_kept("json-hunt.txt", &keys);
 }
 
 #[test]

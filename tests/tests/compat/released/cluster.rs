@@ -1,16 +1,16 @@
 //! The data directories, archives and backups that releases wrote.
 
 use super::{large, sample, unpack};
-use heddle_cli::local::{LocalCluster, LocalConfig};
-use heddle_tests::{CommandOutput, Embedded, program, run, skip, three_replicas};
+use heddle_tests::{Child, CommandOutput, Embedded, program, run, skip};
+use serde_json::{Deserializer, Value};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 /// The injected fault whose finding is accepted in the samples.
 pub const ACCEPTED_FAULT: &str = "+flip:5000000:x2:20";
 
 /// The releases that have a small sample.
-const RELEASES: [&str; 3] = ["0.5.0", "0.6.0", "0.7.0"];
+const RELEASES: [&str; 4] = ["0.5.0", "0.6.0", "0.7.0", "0.8.0"];
 /// The recordings in the small sample's archive. The first two are compacted.
 const ARCHIVED: [&str; 3] = ["base", "compacted", "plain"];
 /// All recordings of the small sample.
@@ -41,10 +41,13 @@ impl Sample {
     }
 
     /// Starts the sample's second cluster, which has a policy. `--cluster up` selects it.
-    pub async fn start_up(&self) -> LocalCluster {
-        let config =
-            LocalConfig { replicas: 1, shards: 1, nodes: 1, ..three_replicas(&self.dir().join("up")) };
-        LocalCluster::start(config).await.unwrap()
+    pub fn start_up(&self) -> SecondCluster {
+        let mut command = self.command();
+        command.args("up --data up --replicas 1 --shards 1 --nodes 1".split(' '));
+        let mut process = Child::spawn(command.stdin(Stdio::null()).stdout(Stdio::piped()));
+        // The command prints the cluster's addresses once it is ready.
+        Deserializer::from_reader(process.stdout()).into_iter::<Value>().next().unwrap().unwrap();
+        SecondCluster(process)
     }
 
     /// Runs `heddle` with the words of `line`.
@@ -53,15 +56,26 @@ impl Sample {
     }
 }
 
+/// The `heddle up` of a sample. It runs in the sample's directory, because its archive's URL is relative too.
+pub struct SecondCluster(Child);
+
+impl SecondCluster {
+    pub fn stop(mut self) {
+        self.0.signal(rustix::process::Signal::TERM);
+        assert_eq!(self.0.wait().code(), Some(0));
+    }
+}
+
 /// Asserts that a cluster has exactly these recordings of the small sample, its legal hold, its accepted finding,
-/// its symbol file and its trash.
+/// its symbol file, its sources and its trash.
 fn assert_complete(cluster: &Sample, release: &str, names: &[&str]) {
     if release != "0.5.0" {
         // No replay has run yet, so the data directory answers this from the console index that the release wrote.
         let line = cluster.heddle("query base console late --limit 1 -o json").expect(0).json();
         assert_eq!(line["icount"], 9_662_365, "{line}");
-        let trap = cluster.heddle("query base traps --limit 1 -o json").expect(0).json();
-        assert_eq!(trap["function"], "loom", "{trap}");
+        // Only the attached symbol file has this function.
+        let state = cluster.heddle("state base --at loom -o json").expect(0).json();
+        assert_eq!(state["function"], "loom", "{state}");
     }
     let listed = cluster.heddle("get recordings -o name").expect(0).out;
     assert_eq!(listed.lines().collect::<Vec<_>>(), names);
@@ -74,6 +88,10 @@ fn assert_complete(cluster: &Sample, release: &str, names: &[&str]) {
     cluster.heddle(&format!("replay -l name=compacted --against {ACCEPTED_FAULT}")).expect(0);
     let held = cluster.heddle("get recordings -l legal-hold -o name").expect(0).out;
     assert_eq!(held.trim(), "base");
+    if has_sources(release) {
+        let attached = cluster.heddle("symbols base -o name").expect(0).out;
+        assert!(attached.lines().any(|name| name == "sources/"), "{attached}");
+    }
     if has_trash(release) {
         assert_eq!(cluster.heddle("get recordings --deleted -o name").expect(0).out, "trashed\n");
         let trash = cluster.heddle("get recordings --deleted -o json").expect(0).json();
@@ -86,6 +104,10 @@ fn assert_complete(cluster: &Sample, release: &str, names: &[&str]) {
 
 fn has_trash(release: &str) -> bool {
     !["0.5.0", "0.6.0"].contains(&release)
+}
+
+fn has_sources(release: &str) -> bool {
+    !["0.5.0", "0.6.0", "0.7.0"].contains(&release)
 }
 
 #[test]
@@ -133,19 +155,24 @@ fn backup_restores_into_a_new_cluster() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn policy_of_0_6_0_keeps_its_settings_and_runs_again() {
-    check_policy("0.6.0").await;
+#[test]
+fn policy_of_0_6_0_keeps_its_settings_and_runs_again() {
+    check_policy("0.6.0");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn policy_of_0_7_0_keeps_its_settings_and_runs_again() {
-    check_policy("0.7.0").await;
+#[test]
+fn policy_of_0_7_0_keeps_its_settings_and_runs_again() {
+    check_policy("0.7.0");
 }
 
-async fn check_policy(release: &str) {
+#[test]
+fn policy_of_0_8_0_keeps_its_settings_and_runs_again() {
+    check_policy("0.8.0");
+}
+
+fn check_policy(release: &str) {
     let sample = Sample::unpack(release);
-    let cluster = sample.start_up().await;
+    let cluster = sample.start_up();
     let describe = || sample.heddle("--cluster up describe policy nightly -o json").expect(0).json();
     let policy = describe();
     let settings = serde_json::json!({
@@ -164,7 +191,22 @@ async fn check_policy(release: &str) {
     sample.heddle("--cluster up policy run nightly --wait").expect(0);
     assert_eq!(describe()["runs"].as_array().unwrap().len(), 3);
     sample.heddle("--cluster up replay kept").expect(0);
-    cluster.stop().await;
+    cluster.stop();
+}
+
+#[test]
+fn cluster_of_0_8_0_keeps_its_identity_and_its_disk_limit() {
+    let sample = Sample::unpack("0.8.0");
+    let identity = || {
+        let file = std::fs::read(sample.dir().join("up/replica-1/identity.json")).unwrap();
+        serde_json::from_slice::<Value>(&file).unwrap()["cluster_identity"].as_u64().unwrap()
+    };
+    let released = identity();
+    let cluster = sample.start_up();
+    let policy = sample.heddle("--cluster up describe policy disks -o json").expect(0).json();
+    assert_eq!(policy["max_disk_percent"], 90, "{policy}");
+    cluster.stop();
+    assert_eq!(identity(), released);
 }
 
 /// Opens the large sample in a mount namespace, where its archive is at the URL that the cluster has stored. The

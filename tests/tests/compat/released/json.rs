@@ -1,6 +1,7 @@
 //! Every key that a release printed with `-o json` is still printed.
 //!
-//! The suites of `demo`, `bench` and `doctor` check the keys of those commands, because they are slow to run.
+//! The suites of `demo`, `bench`, `doctor` and `hunt --reproducer` check the keys of those commands, because they are slow
+//! to run.
 
 use super::cluster::{ACCEPTED_FAULT, Sample};
 use super::{sample, unpack};
@@ -79,6 +80,13 @@ impl Keys {
             let suffix = if value.get("findings").is_some() { "-summary" } else { "" };
             self.seen.extend(surface::keys(&format!("{name}{suffix}"), &value));
         }
+    }
+
+    /// Collects the keys of the error that a command line prints on standard error.
+    fn add_error(&mut self, name: &str, code: i32, line: &str) {
+        let err = self.cluster.heddle(&format!("-o json {line}")).expect(code).err;
+        let value = err.lines().find_map(|line| serde_json::from_str(line).ok());
+        self.seen.extend(surface::keys(name, &value.expect(&err)));
     }
 
     /// Collects the keys of `heddle debug`, which prints them and then waits for gdb.
@@ -238,10 +246,10 @@ fn commands_that_manage_recordings_keep_their_keys() {
     surface::assert_keys_kept("json-recordings.txt", &keys.seen);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn policy_commands_keep_their_keys() {
+#[test]
+fn policy_commands_keep_their_keys() {
     let mut keys = Keys::new("0.6.0");
-    let cluster = keys.cluster.start_up().await;
+    let cluster = keys.cluster.start_up();
     let policies = "policies: [{ name: other, selector: name=kept, deleteAfter: 80y }]";
     std::fs::write(keys.cluster.dir().join("policies.yaml"), policies).unwrap();
     for (name, line) in [
@@ -254,6 +262,57 @@ async fn policy_commands_keep_their_keys() {
     ] {
         keys.add(name, 0, &format!("--cluster up {line}"));
     }
-    cluster.stop().await;
+    cluster.stop();
     surface::assert_keys_kept("json-policies.txt", &keys.seen);
+}
+
+#[test]
+fn disk_limit_keeps_its_keys() {
+    let mut keys = Keys::new("0.8.0");
+    let cluster = keys.cluster.start_up();
+    keys.add("describe-policy", 0, "--cluster up describe policy disks");
+    cluster.stop();
+    surface::assert_keys_kept("json-disk-limit.txt", &keys.seen);
+}
+
+#[test]
+fn errors_keep_their_keys() {
+    let mut keys = Keys::new("0.8.0");
+    keys.add_error("not-found", 4, "replay missing");
+    keys.add_error("usage", 2, "replay --no-such-option");
+    surface::assert_keys_kept("json-errors.txt", &keys.seen);
+}
+
+#[test]
+fn task_lists_and_expressions_keep_their_keys() {
+    let mut keys = Keys::new("0.8.0");
+    keys.cluster.heddle(&format!("import {}", sample("0.8.0/waits.heddle").display())).expect(0);
+    for (name, line) in [
+        ("state-tasks", "state waits --tasks"),
+        ("state-print", "state waits --print progress,jobs[0]"),
+        ("query-calls", "query waits calls xQueueReceive"),
+        ("symbols", "symbols waits"),
+    ] {
+        keys.add(name, 0, line);
+    }
+    surface::assert_keys_kept("json-tasks.txt", &keys.seen);
+}
+
+/// A harness with one test, `boot`, which starts a guest and then fails.
+const FAILING_SUITE: &str = r#"
+HEDDLE_TEST=boot qemu-system-x86_64 -M pc -m 16 -display none -nic none -kernel tick.elf
+echo '<testsuite><testcase name="boot"><failure message="too late"/></testcase></testsuite>' >report.xml
+exit 1
+"#;
+
+#[test]
+fn repeated_suite_keeps_its_keys() {
+    if !is_installed("qemu-system-x86_64") {
+        return skip("qemu-system-x86_64 is not installed");
+    }
+    let mut keys = Keys::new("0.8.0");
+    std::fs::copy(root().join("replay-engine/guest/tick.elf"), keys.cluster.dir().join("tick.elf")).unwrap();
+    std::fs::write(keys.cluster.dir().join("suite.sh"), FAILING_SUITE).unwrap();
+    keys.add("exec-repeat", 1, "exec --repeat 2 --chaos=7 --sleep off --results report.xml -- sh suite.sh");
+    surface::assert_keys_kept("json-exec.txt", &keys.seen);
 }

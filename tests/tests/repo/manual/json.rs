@@ -19,7 +19,7 @@ struct Table {
     introduction: &'static str,
     /// The struct, and those that it flattens, each as `FILE NAME`. If two have the same key, the later one wins.
     structs: &'static [&'static str],
-    /// A list of release 0.7.0, and the path of the object in that list.
+    /// A list of release 0.8.0, and the path of the object in that list.
     released: Option<(&'static str, &'static str)>,
 }
 
@@ -41,19 +41,19 @@ const TABLES: [Table; 20] = [
         title: "Error",
         introduction: "A command that fails prints these keys as `error`, in one line on standard error.",
         structs: &["cli/src/output/error.rs ErrorView"],
-        released: None,
+        released: Some(("json-errors.txt", "not-found.error")),
     },
     Table {
         title: "Exec",
         introduction: "`heddle exec` prints one object.",
         structs: &["cli/src/commands/record/exec/summary.rs Summary"],
-        released: None,
+        released: Some(("json-exec.txt", "exec-repeat")),
     },
     Table {
         title: "Test",
         introduction: "Without `--results`, the guests of one name stand for a test, unless their harness names it.",
         structs: &["cli/src/commands/record/exec/tally.rs TestView"],
-        released: None,
+        released: Some(("json-exec.txt", "exec-repeat.tests[]")),
     },
     Table {
         title: "Rerun",
@@ -245,7 +245,7 @@ fn first_paragraph(attributes: &[Attribute]) -> String {
 fn json_tables_explain_the_keys_of_real_output() {
     for table in TABLES {
         let Some((list, object)) = table.released else { continue };
-        let lines = surface::released("0.7.0", list).unwrap();
+        let lines = surface::released("0.8.0", list).unwrap();
         let paths = lines.iter().filter_map(|line| line.strip_prefix(object)?.strip_prefix('.'));
         let keys: Vec<&str> = paths.filter_map(|path| path.split(['.', '[', ' ']).next()).collect();
         assert!(!keys.is_empty(), "{list} has no object {object}");
