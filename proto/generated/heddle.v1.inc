@@ -1645,18 +1645,12 @@ pub mod log_store_server {
         async fn search(
             &self,
             request: tonic::Request<super::SearchRequest>,
-        ) -> std::result::Result<tonic::Response<super::SearchReply>, tonic::Status> {
-            let _ = request;
-            Err(tonic::Status::unimplemented("this server does not implement Search"))
-        }
+        ) -> std::result::Result<tonic::Response<super::SearchReply>, tonic::Status>;
         /// Returns several recordings.
         async fn get_many(
             &self,
             request: tonic::Request<super::GetManyRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetManyReply>, tonic::Status> {
-            let _ = request;
-            Err(tonic::Status::unimplemented("this server does not implement GetMany"))
-        }
+        ) -> std::result::Result<tonic::Response<super::GetManyReply>, tonic::Status>;
         /// Returns one recording.
         async fn get(
             &self,
@@ -1716,10 +1710,7 @@ pub mod log_store_server {
         async fn locate(
             &self,
             request: tonic::Request<super::GetRequest>,
-        ) -> std::result::Result<tonic::Response<super::LocateReply>, tonic::Status> {
-            let _ = request;
-            Err(tonic::Status::unimplemented("this server does not implement Locate"))
-        }
+        ) -> std::result::Result<tonic::Response<super::LocateReply>, tonic::Status>;
         /// Server streaming response type for the ReadPacks method.
         type ReadPacksStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::ReadPacksReply, tonic::Status>,
@@ -1759,10 +1750,7 @@ pub mod log_store_server {
         ) -> std::result::Result<
             tonic::Response<super::ProbeArchiveReply>,
             tonic::Status,
-        > {
-            let _ = request;
-            Err(tonic::Status::unimplemented("this server does not implement ProbeArchive"))
-        }
+        >;
         /// Makes the caller the active coordinator by starting a new epoch.
         async fn meta_acquire(
             &self,
@@ -1785,10 +1773,7 @@ pub mod log_store_server {
         async fn meta_get(
             &self,
             request: tonic::Request<super::MetaGetRequest>,
-        ) -> std::result::Result<tonic::Response<super::MetaGetReply>, tonic::Status> {
-            let _ = request;
-            Err(tonic::Status::unimplemented("this server does not implement MetaGet"))
-        }
+        ) -> std::result::Result<tonic::Response<super::MetaGetReply>, tonic::Status>;
         /// Returns the status of this replica and the list of its peers.
         async fn replicas(
             &self,
@@ -5285,10 +5270,7 @@ pub mod coordinator_server {
         async fn findings(
             &self,
             request: tonic::Request<super::FindingsRequest>,
-        ) -> std::result::Result<tonic::Response<super::FindingsReply>, tonic::Status> {
-            let _ = request;
-            Err(tonic::Status::unimplemented("this server does not implement Findings"))
-        }
+        ) -> std::result::Result<tonic::Response<super::FindingsReply>, tonic::Status>;
         /// Marks the findings of a batch as known, so that they no longer fail other batches.
         async fn accept_findings(
             &self,
@@ -5296,10 +5278,7 @@ pub mod coordinator_server {
         ) -> std::result::Result<
             tonic::Response<super::AcceptFindingsReply>,
             tonic::Status,
-        > {
-            let _ = request;
-            Err(tonic::Status::unimplemented("this server does not implement AcceptFindings"))
-        }
+        >;
     }
     /// Accepts jobs from clients, splits them into tasks and leases the tasks to nodes.
     #[derive(Debug)]

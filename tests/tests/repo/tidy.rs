@@ -118,31 +118,6 @@ fn source_files_are_documented_short_and_finished() {
     }
 }
 
-/// Methods that were added to a released service, by their Rust and gRPC names.
-const ADDED_METHODS: [(&str, &str); 7] = [
-    ("search", "Search"),
-    ("get_many", "GetMany"),
-    ("locate", "Locate"),
-    ("meta_get", "MetaGet"),
-    ("probe_archive", "ProbeArchive"),
-    ("findings", "Findings"),
-    ("accept_findings", "AcceptFindings"),
-];
-
-/// Gives each of [`ADDED_METHODS`] a default body, so that existing implementations of the server traits still compile.
-/// The generator's `generate_default_stubs` cannot be used, because it removes the associated stream types.
-fn with_default_bodies(mut code: String) -> String {
-    for (method, name) in ADDED_METHODS {
-        // This pattern matches only the server trait's method, because the client's method starts with `pub`.
-        let start = code.find(&format!("  async fn {method}(")).unwrap();
-        let end = start + code[start..].find(';').unwrap();
-        let error = format!("tonic::Status::unimplemented(\"this server does not implement {name}\")");
-        let body = format!(" {{\n            let _ = request;\n            Err({error})\n        }}");
-        code.replace_range(end..=end, &body);
-    }
-    code
-}
-
 /// With `HEDDLE_UPDATE=1`, this test updates the generated files instead of failing.
 #[test]
 fn generated_grpc_code_is_current() {
@@ -153,8 +128,6 @@ fn generated_grpc_code_is_current() {
     let descriptors = protox::compile(files, [&source]).unwrap();
     std::fs::write(fresh.path().join("heddle.fds"), descriptors.encode_to_vec()).unwrap();
     tonic_prost_build::configure().bytes(".").out_dir(fresh.path()).compile_fds(descriptors).unwrap();
-    let code = fresh.path().join("heddle.v1.rs");
-    std::fs::write(&code, with_default_bodies(std::fs::read_to_string(&code).unwrap())).unwrap();
     for (new, old) in [("heddle.fds", "heddle.fds"), ("heddle.v1.rs", "heddle.v1.inc")] {
         let new = fresh.path().join(new);
         let old = checked_in.join(old);
