@@ -84,6 +84,9 @@ fn argument_lines(arg: &Arg) -> Vec<String> {
     let suffix = if takes_value { " VALUE" } else { "" };
     let longs = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
     let mut names: Vec<String> = longs.map(|long| format!("--{long}{suffix}")).collect();
+    if takes_value && arg.get_num_args().is_some_and(|range| range.min_values() == 0) {
+        names.extend(arg.get_long().map(|long| format!("--{long}")));
+    }
     names.extend(arg.get_index().map(|index| format!("argument {index}")));
 
     let mut lines = names.clone();

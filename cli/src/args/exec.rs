@@ -1,6 +1,6 @@
 //! The arguments of `exec` and `shim`.
 
-use super::values;
+use super::{HARTS_MAX, values};
 use clap::{Args as ClapArgs, ValueEnum};
 use heddle_proto::manifest::Sleep;
 use std::ffi::OsString;
@@ -23,11 +23,12 @@ pub struct StandInOptions {
     /// stand-in.
     #[arg(long)]
     pub strict: bool,
-    /// Give each guest the CPUs that its `-smp` asks for, up to 8. Without this option, a guest has one CPU.
+    /// Reduce each guest to at most this many CPUs, or to 8 without a number.
     ///
-    /// The CPUs take turns on one host thread. This works for x86_64, Arm and RISC-V.
-    #[arg(long)]
-    pub smp: bool,
+    /// Without this option, every guest keeps its CPUs, and runs on plain QEMU if Heddle cannot record that many.
+    #[arg(long, value_name = "COUNT", num_args = 0..=1, require_equals = true)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=HARTS_MAX))]
+    pub smp: Option<Option<u32>>,
     /// Wait in real time while a guest is idle (on), or skip the idle time (off). The default follows each guest's
     /// `-icount sleep=`.
     #[arg(long, value_name = "MODE", value_parser = values::sleep())]
@@ -55,8 +56,8 @@ pub struct Exec {
     /// Replay the kept recordings after the command has ended. Exits with 3 if the command passed but a recording
     /// cannot be replayed.
     ///
-    /// The exit code is 6 or 8 if a replay is inconclusive, 7 if a recording is incomplete, and 4 if the command
-    /// started no guest through a stand-in.
+    /// The exit code is 6 if a guest was not recorded, 6 or 8 if a replay is inconclusive, 8 if a guest is still running,
+    /// 7 if a recording is incomplete, and 4 if the command started no guest through a stand-in.
     #[arg(long)]
     pub verify: bool,
     /// Attach each guest's source files that are in this directory to its kept recordings, for the web UI (repeatable).
@@ -112,7 +113,7 @@ impl Exec {
 pub enum KeepRecordings {
     /// Every recording.
     All,
-    /// Those of a failed command or, with --results, of a failed test. With --repeat, also two passing runs of that test.
+    /// Those that failed, or that a failed test may have used. With --repeat, also two passing runs of those guests.
     Fail,
 }
 

@@ -169,7 +169,7 @@ pub enum Command {
     /// Run a command, and record every QEMU guest that it starts.
     ///
     /// The command runs unchanged, with a stand-in for every qemu-system-* first on its PATH. A stand-in behaves like
-    /// QEMU with one CPU and without KVM. At the end, Heddle lists the recordings and exits as the command did.
+    /// QEMU without KVM. At the end, Heddle lists the recordings and exits as the command did.
     Exec(Exec),
     /// Write stand-ins that record the guests of QEMU programs.
     ///

@@ -27,8 +27,8 @@ pub enum Record {
     Builtin(Box<RecordBuiltin>),
     /// Record a guest in QEMU.
     ///
-    /// Give your usual QEMU command line after `--`. Heddle adds the options for recording. The guest runs without KVM,
-    /// and with one CPU unless you pass --smp. Use `heddle doctor` to check that a QEMU can record and replay.
+    /// Give your usual QEMU command line after `--`. Heddle adds the options for recording. The guest runs without KVM.
+    /// Use `heddle doctor` to check that a QEMU can record and replay.
     Qemu(Box<RecordQemu>),
 }
 
@@ -171,7 +171,7 @@ pub struct RecordQemu {
     /// `heddle index`.
     #[arg(long, default_value = "0", value_name = "COUNT", value_parser = parse_count)]
     pub snapshot_every: u64,
-    /// Number of CPUs, up to 8, for an x86_64, Arm or RISC-V guest. Without this option, the guest has one CPU.
+    /// Record with this many CPUs, up to 8, instead of those of QEMU's `-smp` or the board.
     ///
     /// The CPUs take turns on one host thread, so more CPUs do not make the guest faster. A `-smp` with the same number
     /// keeps its sockets, cores and threads, and any other is replaced.
@@ -195,7 +195,7 @@ pub struct RecordQemu {
     pub keep_if: String,
     /// Fail if a QEMU option cannot be recorded as given.
     ///
-    /// By default, Heddle replaces KVM, multiple CPUs and `-cpu host` with settings that it can record,
+    /// By default, Heddle replaces KVM and `-cpu host` with settings that it can record,
     /// and prints a note.
     ///
     /// This option also rejects `-no-shutdown`, and devices that do not replay, such as usb-ehci. It keeps a PC's

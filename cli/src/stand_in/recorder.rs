@@ -147,7 +147,7 @@ impl Recorder {
     async fn plan(&self, arguments: &[String]) -> Result<Planned> {
         let command = [&[self.script.qemu.display().to_string()], arguments].concat();
         let run_dir = self.script.run_dir.clone();
-        let cpus = if self.script.settings.keeps_cpus { Cpus::AsGiven } else { Cpus::One };
+        let cpus = self.script.settings.cpus_max.map_or(Cpus::AsGiven, Cpus::AtMost);
         let sleep = self.script.settings.sleep;
         let planning = move || {
             pending_writes::wait(run_dir.as_deref());

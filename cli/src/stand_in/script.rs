@@ -7,7 +7,7 @@ use crate::exit::{USAGE, coded};
 use crate::output::quoted;
 use anyhow::{Context, Result};
 use heddle_node::qemu::install::stand_in::{HEADER, is_stand_in};
-use heddle_proto::manifest::Sleep;
+use heddle_proto::manifest::{HARTS_MAX, Sleep};
 use rustix::fs::Access;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -42,8 +42,8 @@ pub struct Settings {
     pub labels: BTreeMap<String, String>,
     /// Whether to fail instead of running a guest that cannot be recorded.
     pub is_strict: bool,
-    /// Whether a guest may have several CPUs.
-    pub keeps_cpus: bool,
+    /// The number to which a guest's CPUs are reduced, if the user has asked for that.
+    pub cpus_max: Option<u32>,
     /// The treatment of idle time, or `None` to follow each guest's `-icount sleep=`.
     pub sleep: Option<Sleep>,
     /// The chaos seed of the current run of the command.
@@ -86,7 +86,7 @@ impl Settings {
             tls: tls.map(absolute).transpose()?,
             labels: parse_labels(&options.labels)?,
             is_strict: options.strict,
-            keeps_cpus: options.smp,
+            cpus_max: options.smp.map(|limit| limit.unwrap_or(HARTS_MAX)),
             sleep: options.sleep,
             ..Settings::default()
         })
@@ -148,7 +148,7 @@ impl Script {
         if let Some(run) = run_dir.as_deref().and_then(Settings::load) {
             let own = std::mem::replace(&mut script.settings, run);
             script.settings.is_strict |= own.is_strict;
-            script.settings.keeps_cpus |= own.keeps_cpus;
+            script.settings.cpus_max = script.settings.cpus_max.or(own.cpus_max);
             script.settings.sleep = script.settings.sleep.or(own.sleep);
             for (key, value) in own.labels {
                 script.settings.labels.entry(key).or_insert(value);

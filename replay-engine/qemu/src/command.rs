@@ -117,14 +117,14 @@ pub enum PlanMode {
 }
 
 impl<'a> Target<'a> {
-    /// Describes a QEMU that has all options, for a guest with one CPU in adaptive mode.
+    /// Describes a QEMU that has all options, in adaptive mode.
     pub const fn new(version: &'a str, arch: &'a str) -> Target<'a> {
         Target {
             arch,
             version,
             missing_options: &[],
             mode: PlanMode::Adaptive,
-            cpus: Cpus::One,
+            cpus: Cpus::AsGiven,
             sleep: None,
             unix_seconds: 0,
         }
@@ -307,7 +307,7 @@ struct Planner<'a> {
     legacy_users: Vec<Vec<(String, String)>>,
     icount: Vec<(String, String)>,
     skips_idle_time: bool,
-    /// The values of the `-smp` options, if the guest may have several CPUs.
+    /// The values of the `-smp` options.
     topologies: Vec<String>,
     /// Whether the guest starts from a saved state, in which case the machine must match that state.
     has_saved_state: bool,
@@ -464,7 +464,10 @@ impl<'a> Planner<'a> {
                 self.push(name, value);
                 Ok(())
             }
-            "smp" => self.topology(value),
+            "smp" => {
+                self.topologies.push(value.into());
+                Ok(())
+            }
             "icount" => self.icount(value),
             "loadvm" => {
                 self.plan.start_state = Some(StateSource::Snapshot(value.into()));

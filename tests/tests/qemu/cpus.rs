@@ -56,26 +56,35 @@ impl Site {
                 if [ $n = {runs} ]; then echo quit; else echo system_reset; fi
             done | {PC} -monitor stdio -smp {smp}"#
         );
-        self.heddle(&format!("exec --strict --verify {options} -- sh -c"), &script).expect(0)
+        self.heddle(&format!("exec {options} -- sh -c"), &script).expect(0)
     }
 }
 
 #[test]
-fn exec_keeps_the_cpus_only_on_request() {
+fn exec_reduces_the_cpus_only_on_request() {
     let site = Site::new();
-    let summary = site.exec("", "3", 1).err;
-    assert!(summary.contains("-smp 3") && summary.contains("pass --smp"), "{summary}");
-    assert_eq!(site.found_cpus(), [1]);
-    let summary = site.exec("--smp", "12", 1).err;
-    assert!(summary.contains("at most 8 CPUs"), "{summary}");
-    assert_eq!(site.found_cpus(), [8]);
-    assert!(site.heddle("exec --smp 4 -- true", "").expect(2).err.contains("takes no number"));
+    for (option, smp, found, note) in [
+        ("--strict --verify", "3", 3, "verified 1 recording"),
+        ("--strict --verify --smp=1", "3", 1, "-smp 3: replaced by -smp 1, because of --smp=1"),
+        ("--strict --verify --smp", "12", 8, "because of --smp=8"),
+        (
+            "",
+            "12",
+            12,
+            "left to plain QEMU: -smp 12 cannot be recorded: heddle records at most 8 CPUs; pass --smp=8",
+        ),
+    ] {
+        let summary = site.exec(option, smp, 1).err;
+        assert!(summary.contains(note), "{summary}");
+        assert_eq!(site.found_cpus(), [found]);
+    }
+    assert!(site.heddle("exec --smp 4 -- true", "").expect(2).err.contains("equals sign"));
 }
 
 #[test]
 fn resets_of_several_cpus_replay() {
     for site in Site::for_each_version() {
-        site.exec("--smp", "sockets=2,cores=2", 4);
+        site.exec("--strict --verify", "sockets=2,cores=2", 4);
         assert_eq!(site.found_cpus(), [4; 4]);
         assert_eq!(site.heddle("get recording guest -o json", "").expect(0).json()["harts"], 4);
         assert!(site.heddle("events guest", "").expect(0).out.contains("vcpu      switch to CPU 3"));
@@ -83,21 +92,21 @@ fn resets_of_several_cpus_replay() {
 }
 
 #[test]
-fn qemu_that_cannot_run_several_cpus_records_one() {
+fn qemu_that_cannot_record_several_cpus_runs_them_unrecorded() {
     let site = Site::new();
     let checks = site.heddle("doctor -o json", &qemu_path("x86_64")).expect(0).json();
     let check = checks.as_array().unwrap().iter().find(|check| check["check"] == "smp").unwrap();
     assert_eq!(check["state"], "ok", "{check}");
     let results = site.dir.path().join("heddle/doctor").join(check["build"].as_str().unwrap());
     std::fs::write(results, "smp the replay has stalled").unwrap();
-    let summary = site.exec("--smp", "2", 1).err;
+    let summary = site.exec("", "2", 1).err;
     assert!(
-        summary.contains("one CPU instead of 2") && summary.contains("the replay has stalled"),
+        summary.contains("left to plain QEMU") && summary.contains("the replay has stalled"),
         "{summary}"
     );
-    assert_eq!(site.found_cpus(), [1]);
+    assert_eq!(site.found_cpus(), [2]);
 
-    let refused = site.heddle("record qemu --strict --smp 2 -- qemu-system-i386", "").expect(2);
+    let refused = site.heddle("record qemu -- qemu-system-i386 -smp 2", "").expect(2);
     assert!(refused.err.contains("only for x86_64, Arm and RISC-V"), "{}", refused.err);
 }
 

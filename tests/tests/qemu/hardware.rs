@@ -62,10 +62,8 @@ fn stand_in_records_the_cpus_of_a_board_and_gdb_reads_each() {
          ldr r0, =200000; 1: sub r0, #1; bne 1b; mov r0, #0x18; ldr r1, =0x20026; bkpt 0xab",
     );
     site.qemu = root().join("target/qemu11/qemu-system-arm");
-    site.heddle(&format!(
-        "exec --smp --strict --verify -- qemu-system-arm -M mps2-an521 -semihosting {BARE}"
-    ))
-    .expect(0);
+    site.heddle(&format!("exec --strict --verify -- qemu-system-arm -M mps2-an521 -semihosting {BARE}"))
+        .expect(0);
     let session = gdb::Session::start(site.embedded.command_with_qemu(&site.qemu), "guest", 250_000, &[]);
     let output = session.gdb_after(&[], &["thread 1", "p/x $msp_s", "thread 2", "p/x $msp_s"]);
     assert_eq!(gdb::values(&output), ["0x20002000"; 2], "{output}");

@@ -190,7 +190,8 @@ fn broken_feature_is_noticed_on_its_first_use() {
     let host = Host::new();
     // Several CPUs need this function, and nothing else does.
     let qemu = host.qemu("qemu-system-arm", &[(b"\0cpu_work_list_empty\0", b"\0cpu_work_list_EMPTY\0")]);
-    let notes = host.heddle(&format!("record qemu --name r --smp 2 -- {qemu} {GUEST}")).expect(0).err;
-    assert!(notes.contains("one CPU instead of 2") && notes.contains("fails the check smp"), "{notes}");
+    let error = host.heddle(&format!("record qemu -- {qemu} {GUEST} -smp 2")).expect(2).err;
+    assert!(error.contains("--smp=1") && error.contains("fails the check smp"), "{error}");
+    host.heddle(&format!("record qemu --name r --smp=1 -- {qemu} {GUEST} -smp 2")).expect(0);
     host.heddle("replay r").expect(0);
 }

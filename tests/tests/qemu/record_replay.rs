@@ -410,9 +410,9 @@ async fn index_debug_plot_and_doctor_work_on_qemu() {
         record(&p, "gone", &["--keep-if", "fail", "-o", "json"], &files.tick(), b"").await.expect(0).json();
     assert_eq!((kept["kept"].as_bool(), p.row("gone").await.is_none()), (Some(false), true));
     let mut refused = files.tick();
-    refused.extend(["-smp".into(), "2".into()]);
+    refused.push("-enable-kvm".into());
     let output = record(&p, "refused", &["--strict"], &refused, b"").await.expect(2);
-    assert!(output.err.contains("-smp 2") && output.err.contains("one CPU"), "{}", output.err);
+    assert!(output.err.contains("-enable-kvm"), "{}", output.err);
     p.heddle(&["delete", "recording", "tick"]).await.expect(0);
     assert!(p.row("tick").await.is_none());
     assert_eq!(qemu_pids(&p.cluster.dir().display().to_string()), Vec::<u32>::new());

@@ -16,13 +16,13 @@ fn record(heddle: &Embedded, options: &str, devices: &str) -> CommandOutput {
 }
 
 #[test]
-fn guest_with_cpu_device_runs_on_one_cpu_and_replays() {
+fn guest_with_cpu_device_runs_on_one_cpu_only_on_request() {
     const CPU: &str =
         "-M pc,smp.cpus=1,smp.maxcpus=2 -device qemu64-x86_64-cpu,socket-id=0,core-id=1,thread-id=0";
     let heddle = Embedded::default();
-    for (options, code) in [("--strict", 2), ("--name one", 0)] {
+    for (options, code) in [("--name two", 2), ("--name one --smp=1", 0)] {
         let output = record(&heddle, options, CPU).expect(code);
-        assert!(output.err.contains("only one CPU"), "{}", output.err);
+        assert!(output.err.contains("--smp="), "{}", output.err);
     }
     heddle.heddle(&["replay", "one"]).expect(0);
 }

@@ -55,10 +55,10 @@ struct Series<'a> {
 
 /// Runs `heddle exec`, and exits as the command did.
 pub async fn run(arguments: Exec, mut settings: Settings, format: Format) -> Result<u8> {
-    if arguments.stand_ins.smp
+    if arguments.stand_ins.smp == Some(None)
         && arguments.command[0].to_str().is_some_and(|word| word.parse::<u32>().is_ok())
     {
-        return Err(coded(USAGE, "--smp takes no number here; each guest gets the CPUs of its own -smp"));
+        return Err(coded(USAGE, "the number of CPUs needs an equals sign, as in --smp=2"));
     }
     if arguments.chaos == Some(None)
         && arguments.command[0].to_str().is_some_and(|word| word.parse::<u64>().is_ok())

@@ -47,7 +47,7 @@ pub(super) async fn request(
     let options = PlanOptions {
         infers_roles: command.roles == "by-rule",
         mode: if command.strict { PlanMode::Strict } else { PlanMode::Adaptive },
-        cpus: command.smp.map_or(Cpus::One, Cpus::Exactly),
+        cpus: command.smp.map_or(Cpus::AsGiven, Cpus::Exactly),
         sleep: command.sleep,
     };
     let plan = move || heddle_node::qemu::record::plan(&arguments, options);
@@ -86,9 +86,15 @@ pub(super) async fn request(
         || common.prompt.is_some()
         || common.stall.is_some()
         || !common.fail_on.is_empty();
+    let prints_to_stdout = command.command.iter().any(|argument| argument.contains("/dev/stdout"));
+    if !is_on_terminal && !prints_to_stdout && !common.fail_on.is_empty() {
+        let text = "--fail-on sees only the output on this terminal, but the guest has none; add `-serial stdio` to the QEMU \
+                    command line";
+        return Err(coded(USAGE, text));
+    }
     if prints_notes && !is_on_terminal && needs_console {
         eprintln!(
-            "heddle: --until, --prompt, --fail-on and --stall see only the output on this terminal; add `-serial stdio` to the QEMU command line"
+            "heddle: --until, --prompt and --stall see only the output on this terminal; add `-serial stdio` to the QEMU command line"
         );
     }
     // The conditions would otherwise miss a failure message. Every run of a series has conditions.

@@ -20,7 +20,7 @@ use heddle_proto::manifest::{Image, MANIFEST_VERSION};
 use heddle_proto::qemu::{QemuDisk, QemuSpec};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{Body, EmulatorSpec, Event, Hash, Manifest, Position, QemuEvent, RecordingId, Verdict};
-use heddle_qemu::command::{Cpus, PlanMode, Target, plan};
+use heddle_qemu::command::{PlanMode, Target, plan};
 use heddle_qemu::log::{Decoder, HEADER_BYTES};
 use heddle_store::StoreClient;
 use serde_json::json;
@@ -94,7 +94,7 @@ pub(super) fn record(build: &QemuBuild, guest: SelfTest) -> Result<TestRecording
     let SelfTest { image, arguments, snapshot_icounts: places, outputs, waits_for_input, .. } = guest;
     let line = [arguments, vec!["-nic".into(), "none".into()]].concat();
     let dialect = build.dialect()?;
-    let plan = plan(&line, Target { mode: PlanMode::Strict, cpus: Cpus::AsGiven, ..build.target() })
+    let plan = plan(&line, Target { mode: PlanMode::Strict, ..build.target() })
         .map_err(|refusals| CannotStart(refusals.to_string()))?;
     let file =
         Image { hash: Hash::of(&image), bytes: image.len() as u64, index: Hash::ZERO, name: "guest".into() };

@@ -92,7 +92,16 @@ pub fn plan(command: &[String], options: PlanOptions) -> Result<Planned> {
         build.program.display()
     );
     admit(&build)?;
-    let mut plan = plan_for_build(&build, arguments, options)?;
+    let planned = plan_for_build(&build, arguments, options);
+    // If QEMU rejects the number of CPUs too, a harness must get QEMU's own message.
+    if planned.is_err()
+        && plan_mode == PlanMode::StandIn
+        && let Ok(reduced) =
+            plan_for_build(&build, arguments, PlanOptions { cpus: Cpus::AtMost(1), ..options })
+    {
+        check_omitted_options(&build, &reduced, arguments)?;
+    }
+    let mut plan = planned?;
     plan.choose_identifiers(rand::random);
     check_semihosting(&plan.arguments, &build.arch, build.is_tapped)?;
     for device in driven_devices(&plan.arguments) {
@@ -178,20 +187,20 @@ fn warn_about_failed_checks(build: &QemuBuild, plan: &mut Plan) {
     }
 }
 
-/// Plans a command line. Falls back to one CPU, or to real idle time, if the build can do no better.
+/// Plans a command line. Falls back to real idle time if the build cannot skip it.
 fn plan_for_build(build: &QemuBuild, arguments: &[String], options: PlanOptions) -> Result<Plan> {
     let PlanOptions { mode, cpus, sleep, .. } = options;
     let target = Target { mode, cpus, sleep, unix_seconds: (unix_ms() / 1000) as i64, ..build.target() };
     let mut plan = command::plan(arguments, target)?;
+    if mode != PlanMode::ExistingLog && !plan.arguments.iter().any(|argument| argument == "-smp") {
+        add_cpus_of_board(build, &mut plan, cpus)?;
+    }
     let count = cpu_count(&plan.arguments);
     if count > 1
         && let Err(reason) = ensure_several_cpus(build)
     {
-        if mode == PlanMode::Strict {
-            bail!(Refusals::from(Refused { option: format!("--smp {count}"), reason: reason.0 }));
-        }
-        plan = command::plan(arguments, Target { cpus: Cpus::OnlyOne, ..target })?;
-        plan.warnings.push(format!("the guest runs on one CPU instead of {count}: {reason}"));
+        let reason = format!("{reason}; pass --smp=1 to record one CPU");
+        bail!(Refusals::from(Refused { option: format!("-smp {count}"), reason }));
     }
     if skips_idle_time(&plan.icount) && !build.has_symbols {
         if mode == PlanMode::Strict {
@@ -200,21 +209,16 @@ fn plan_for_build(build: &QemuBuild, arguments: &[String], options: PlanOptions)
         plan.icount = plan.icount.replace(SKIPS_IDLE_TIME, "");
         plan.warnings.push(format!("idle time passes in real time, because {NO_FUNCTIONS}"));
     }
-    if cpus != Cpus::One && !plan.arguments.iter().any(|argument| argument == "-smp") {
-        add_cpus_of_board(build, &mut plan, cpus)?;
-    }
     Ok(plan)
 }
 
 /// Adds `-smp` to a plan without one, if its board has several CPUs by default. The tap learns their number from that option.
 fn add_cpus_of_board(build: &QemuBuild, plan: &mut Plan, cpus: Cpus) -> Result<()> {
-    let Some(mut count @ 2..) = topology::default_cpus(build, plan) else { return Ok(()) };
-    if cpus == Cpus::Exactly(1) {
-        count = 1;
-    } else {
-        ensure!(count <= HARTS_MAX, "this board has {count} CPUs, but heddle records at most {HARTS_MAX}");
-        ensure_several_cpus(build)
-            .with_context(|| format!("cannot record the {count} CPUs of this board"))?;
+    let Some(wanted @ 2..) = topology::default_cpus(build, plan) else { return Ok(()) };
+    let count = cpus.count(wanted);
+    ensure!(count <= HARTS_MAX, "this board has {count} CPUs, but heddle records at most {HARTS_MAX}");
+    if let Some(choice) = cpus.option().filter(|_| count < wanted) {
+        plan.notes.push(format!("the board has {count} of its {wanted} CPUs, because of {choice}"));
     }
     plan.arguments.extend(["-smp".into(), count.to_string()]);
     Ok(())

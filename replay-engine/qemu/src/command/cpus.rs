@@ -2,7 +2,7 @@
 //!
 //! A recorded line with several CPUs has one `-smp`, whose value starts with their number.
 
-use super::{Planner, Refused, join, pairs};
+use super::{PlanMode, Planner, Refused, join, pairs, refuse};
 use heddle_proto::manifest::HARTS_MAX;
 
 /// The keys of `-smp` whose product is the number of places for a CPU.
@@ -11,45 +11,45 @@ const LEVELS: [&str; 8] = ["drawers", "books", "sockets", "dies", "clusters", "m
 /// The number of CPUs with which to record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Cpus {
-    /// One CPU, regardless of `-smp`.
+    /// As many as the command line asks for. A line that asks for more than Heddle can record is refused.
     #[default]
-    One,
-    /// One CPU, because the QEMU cannot record more. The caller reports why.
-    OnlyOne,
-    /// As many as `-smp` asks for, up to the limit.
     AsGiven,
+    /// As many as the command line asks for, but no more than this.
+    AtMost(u32),
     /// This many.
     Exactly(u32),
 }
 
-impl Planner<'_> {
-    /// Handles one `-smp`.
-    pub(super) fn topology(&mut self, value: &str) -> Result<(), Refused> {
-        let properties = pairs(value);
-        if self.may_have_several_cpus() {
-            self.topologies.push(value.into());
-        } else if properties.iter().all(|(key, value)| is_single_cpu(key, value)) {
-            self.push("smp", value);
-        } else {
-            let reason = match self.target.cpus {
-                _ if self.target.mode == super::PlanMode::ExistingLog => {
-                    "QEMU's own log can have only one CPU"
-                }
-                Cpus::One => {
-                    "the guest runs on one CPU, so races between CPUs cannot occur; pass --smp to heddle to record several"
-                }
-                _ => "the guest runs on one CPU, so races between CPUs cannot occur",
-            };
-            self.report_changed(format!("-smp {value}"), reason)?;
+impl Cpus {
+    /// Returns the number of CPUs for a guest that asks for `wanted`.
+    pub fn count(self, wanted: u32) -> u32 {
+        match self {
+            Cpus::AsGiven => wanted,
+            Cpus::AtMost(limit) => wanted.min(limit),
+            Cpus::Exactly(count) => count,
         }
-        Ok(())
     }
 
-    fn may_have_several_cpus(&self) -> bool {
-        matches!(self.target.cpus, Cpus::AsGiven | Cpus::Exactly(2..))
+    /// Returns the user's option for a note, or `None` if the user has not allowed a change.
+    pub fn option(self) -> Option<String> {
+        match self {
+            Cpus::AsGiven => None,
+            Cpus::AtMost(count) | Cpus::Exactly(count) => Some(format!("--smp={count}")),
+        }
+    }
+}
+
+impl Planner<'_> {
+    /// Handles a `-device` that adds a CPU. QEMU would record it with its own loop, which no replay can follow.
+    pub(super) fn cpu_device(&mut self, name: &str) -> Result<(), Refused> {
+        let option = format!("-device {name}");
+        match self.target.cpus.option() {
+            Some(choice) => self.report_changed(option, format!("omitted, because of {choice}")),
+            None => refuse(option, "heddle records only the CPUs of -smp; pass --smp=COUNT to omit this one"),
+        }
     }
 
-    /// Adds the one `-smp` of a guest that may have several CPUs.
+    /// Adds the one `-smp` of the recorded line.
     pub(super) fn join_topologies(&mut self) -> Result<(), Refused> {
         let mut given: Vec<(String, String)> = vec![];
         for (key, value) in self.topologies.iter().flat_map(|value| pairs(value)) {
@@ -58,27 +58,31 @@ impl Planner<'_> {
             given.extend((!value.is_empty()).then_some((key, value)));
         }
         let option = format!("-smp {}", self.topologies.join(" -smp "));
-        let Some(Counts { cpus, places }) = counts(&given) else {
-            return super::refuse(option, "expected numbers, as in -smp 4 or -smp 4,sockets=2");
+        let is_single = |value: &String| pairs(value).iter().all(|(key, value)| is_single_cpu(key, value));
+        if self.target.cpus.count(1) == 1 && self.topologies.iter().all(is_single) {
+            std::mem::take(&mut self.topologies).iter().for_each(|value| self.push("smp", value));
+            return Ok(());
+        }
+        if self.target.mode == PlanMode::ExistingLog {
+            return refuse(option, "QEMU's own log can have only one CPU");
+        }
+        // One CPU needs none of the properties, so Heddle need not understand them.
+        let unknown = (self.target.cpus.count(2) == 1).then_some(Counts { cpus: u32::MAX, places: u32::MAX });
+        let Some(Counts { cpus, places }) = counts(&given).or(unknown) else {
+            return refuse(option, "expected numbers, as in -smp 4 or -smp 4,sockets=2");
         };
-        let count = match self.target.cpus {
-            Cpus::Exactly(count) => count,
-            _ => cpus.min(HARTS_MAX),
-        };
+        let count = self.target.cpus.count(cpus);
         given.retain(|(key, _)| key != "cpus");
         if !self.topologies.is_empty() && (count != cpus || places > HARTS_MAX) {
-            let reason = if count == cpus || self.target.cpus == Cpus::AsGiven {
-                format!("heddle records at most {HARTS_MAX} CPUs")
-            } else {
-                "--smp decides".into()
+            let Some(choice) = self.target.cpus.option() else {
+                let advice = format!("pass --smp={} to reduce them", cpus.min(HARTS_MAX));
+                return refuse(option, format!("heddle records at most {HARTS_MAX} CPUs; {advice}"));
             };
-            self.report_changed(option, format!("replaced by -smp {count}, because {reason}"))?;
+            self.report_changed(option, format!("replaced by -smp {count}, because of {choice}"))?;
             given.clear();
         }
-        if count > 1 || !self.topologies.is_empty() {
-            given.insert(0, (count.to_string(), String::new()));
-            self.push("smp", join(&given));
-        }
+        given.insert(0, (count.to_string(), String::new()));
+        self.push("smp", join(&given));
         Ok(())
     }
 }
@@ -129,7 +133,7 @@ pub(super) fn is_stored_topology(properties: &[(String, String)]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::Cpus::{self, AsGiven, Exactly, One};
+    use super::Cpus::{self, AsGiven, AtMost, Exactly};
     use crate::command::{Plan, PlanMode, Refusals, Target, allowlist, plan};
 
     fn planned(line: &str, cpus: Cpus, mode: PlanMode) -> Result<Plan, Refusals> {
@@ -142,16 +146,18 @@ mod tests {
         for (line, cpus, stored, note) in [
             ("", Exactly(3), Some("3"), None),
             ("", AsGiven, None, None),
-            ("-smp 4", One, None, Some("pass --smp")),
-            ("-smp 4", Exactly(1), None, Some("runs on one CPU")),
+            ("", AtMost(3), None, None),
+            ("-smp 2", AtMost(3), Some("2"), None),
+            ("-smp 4", AtMost(1), Some("1"), Some("-smp 1, because of --smp=1")),
+            ("-smp 4", Exactly(1), Some("1"), Some("-smp 1, because of --smp=1")),
             ("-smp 4,", AsGiven, Some("4"), None),
             ("-smp sockets=2,cpus=4", Exactly(4), Some("4,sockets=2"), None),
             ("-smp sockets=2,cores=3", AsGiven, Some("6,sockets=2,cores=3"), None),
             ("-smp maxcpus=2", AsGiven, Some("2,maxcpus=2"), None),
             ("-smp 2 -smp 3,maxcpus=4", AsGiven, Some("3,maxcpus=4"), None),
-            ("-smp 4,sockets=2", Exactly(3), Some("3"), Some("--smp decides")),
-            ("-smp 64", AsGiven, Some("8"), Some("at most 8")),
-            ("-smp 2,maxcpus=16", AsGiven, Some("2"), Some("at most 8")),
+            ("-smp 4,sockets=2", Exactly(3), Some("3"), Some("--smp=3")),
+            ("-smp 64", AtMost(8), Some("8"), Some("--smp=8")),
+            ("-smp 2,maxcpus=16", AtMost(8), Some("2"), Some("--smp=8")),
         ] {
             let plan = planned(line, cpus, PlanMode::Adaptive).unwrap();
             let found = plan.arguments.iter().skip_while(|word| *word != "-smp").nth(1);
@@ -165,6 +171,21 @@ mod tests {
                 "{line}: {noted:?}"
             );
             assert_eq!(planned(line, cpus, PlanMode::Strict).is_err(), note.is_some(), "{line}");
+        }
+    }
+
+    #[test]
+    fn never_reduces_the_cpus_by_itself() {
+        for (line, advice) in [
+            ("-smp 9", "--smp=8"),
+            ("-smp sockets=3,cores=3", "--smp=8"),
+            ("-smp 2,maxcpus=16", "--smp=2"),
+            ("-device rv64-riscv-cpu", "--smp=COUNT"),
+        ] {
+            for mode in [PlanMode::Adaptive, PlanMode::StandIn] {
+                let refusal = planned(line, AsGiven, mode).unwrap_err().to_string();
+                assert!(refusal.contains(advice), "{line}: {refusal}");
+            }
         }
     }
 

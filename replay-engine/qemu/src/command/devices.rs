@@ -106,12 +106,8 @@ impl Planner<'_> {
         if let Some(reason) = refused_device(&name) {
             return refuse(format!("-device {name}"), reason);
         }
-        // QEMU would record these CPUs with its own loop, which no replay can follow.
         if is_cpu_device(&name) {
-            return self.report_changed(
-                format!("-device {name}"),
-                "omitted, because heddle records only the CPUs of -smp, and only one CPU without --smp",
-            );
+            return self.cpu_device(&name);
         }
         super::console::check_device(&name, &properties)?;
         // The object that this property names is dropped, with a note.

@@ -141,7 +141,6 @@ fn creates_devices_in_qemu_order() {
 #[test]
 fn changed_options_are_noted_or_rejected_in_strict_mode() {
     for (line, becomes, without) in [
-        ("-smp 4,sockets=2", "", "-smp"),
         ("-enable-kvm", "", "kvm"),
         ("-cpu host,+avx", "-cpu max,+avx", "host"),
         ("-M pc,accel=kvm,kernel_irqchip=on", "-machine pc", "kvm"),
@@ -321,20 +320,21 @@ fn warns_about_devices_that_stop_replay() {
     }
 }
 
-/// A CPU that `-device` adds is handled like `-smp 2`. Recordings that already have one must still open.
+/// Recordings that already have such a CPU must still open.
 #[test]
-fn drops_cpus_that_device_adds() {
+fn drops_cpus_that_device_adds_on_request() {
+    let target = Target { cpus: Cpus::AtMost(1), ..X86 };
     for device in [
         "qemu64-x86_64-cpu,socket-id=0,core-id=1,thread-id=0",
         "core-id=1,driver=max-s390x-cpu",
         "power9_v2.0-spapr-cpu-core,core-id=1",
     ] {
         let words = ["-machine", "pc,smp.cpus=1,smp.maxcpus=2", "-device", device].map(String::from);
-        let adapted = plan(&words, X86).unwrap();
+        let adapted = plan(&words, target).unwrap();
         assert!(!adapted.arguments.iter().any(|argument| argument.contains("-cpu")), "{device}");
-        assert!(adapted.notes.iter().any(|note| note.contains("only one CPU")), "{device}");
+        assert!(adapted.notes.iter().any(|note| note.contains("because of --smp=1")), "{device}");
         for mode in [PlanMode::Strict, PlanMode::ExistingLog] {
-            assert!(plan(&words, Target { mode, ..X86 }).is_err(), "{device}");
+            assert!(plan(&words, Target { mode, ..target }).is_err(), "{device}");
         }
     }
     check(&["-device", "qemu64-x86_64-cpu,core-id=1"].map(String::from)).unwrap();

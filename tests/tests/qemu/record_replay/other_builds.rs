@@ -338,13 +338,12 @@ fn doctor_does_not_disable_a_build_that_cannot_start_its_guest() {
 }
 
 #[test]
-fn stripped_build_records_one_cpu_and_names_the_remedy() {
+fn stripped_build_refuses_several_cpus_and_names_the_remedy() {
     let site = Site::with_echo();
     let qemu = qemu_copy::stripped(qemu_10(), site.path("stripped"));
     let line = format!("record qemu --smp 2 --until > --timeout 60 -- {PC}");
-    let notes = site.heddle(&qemu, &line, b"").expect(0).err;
-    let warning = notes.lines().find(|line| line.contains("one CPU instead of 2"));
-    assert!(warning.is_some_and(|line| line.contains("--enable-modules")), "{notes}");
+    let error = site.heddle(&qemu, &line, b"").expect(2).err;
+    assert!(error.contains("--enable-modules") && error.contains("--smp=1"), "{error}");
 }
 
 #[test]

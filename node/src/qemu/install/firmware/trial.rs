@@ -130,9 +130,7 @@ fn create_machine(
 /// Returns the error for a QEMU that exited instead of creating the machine.
 fn rejection(status: ExitStatus, stderr: String) -> anyhow::Error {
     if stderr.contains("for 'smp'") || stderr.contains("with multiple CPUs") {
-        return anyhow!(
-            "this board has several CPUs; record them with `heddle record qemu --smp COUNT` or `heddle exec --smp`"
-        );
+        return anyhow!("this board has several CPUs; add -smp with their number to QEMU's command line");
     }
     MachineError { status, stderr }.into()
 }

@@ -24,7 +24,7 @@ fn equivalent_options_need_no_note() {
         ("-machine accel=tcg:kvm,kernel-irqchip=split", ""),
         ("-overcommit mem-lock=off -mem-prealloc -mem-path /dev/shm -trace pl011_* -vnc none", ""),
         ("-action reboot=shutdown,shutdown=poweroff", "-action reboot=shutdown"),
-        ("-smp 1,dies=1 -watchdog-action reset", "-smp 1,dies=1 -watchdog-action reset"),
+        ("-smp 1,dies=1 -watchdog-action reset", "-watchdog-action reset -smp 1,dies=1"),
         (
             "-object memory-backend-memfd,id=m,size=1G,share=on,seal=on -numa node,memdev=m",
             "-object memory-backend-ram,id=m,size=1G -numa node,memdev=m",
