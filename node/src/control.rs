@@ -6,6 +6,7 @@ pub mod console;
 pub mod gdb_server;
 pub mod input_script;
 pub mod slots;
+pub mod spool;
 
 use crate::control::slots::SlotTicket;
 use heddle_proto::query::console::TEXT_BYTES_MAX;

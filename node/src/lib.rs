@@ -11,7 +11,7 @@
 //! | [`verify`], [`guest`], [`transfer`] | check a recording, run its guest again, or move it to or from a file |
 //! | [`archive`] | moves recordings to and from an archive or a backup |
 //! | [`worker`] | leases such tasks from the coordinator, and reports their results |
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
 pub mod archive;
 pub mod backend;

@@ -10,11 +10,13 @@ mod handles;
 pub mod records;
 mod stdin;
 
+use super::console::write_whole;
 use super::exported::is_static;
+use super::internals::IoVec;
 use super::layout::Semihosting;
 use super::output::{self, Kind};
 use super::runtime::{errno, set_errno, thread_state};
-use super::{File, VCPU, budget, directory, header, is_recording, libc, usleep};
+use super::{File, VCPU, budget, directory, header, is_recording, libc};
 use core::ffi::{CStr, c_char, c_int, c_long, c_void};
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicPtr, Ordering};
@@ -127,20 +129,9 @@ fn diverge() -> ! {
 
 /// Writes all bytes, even if QEMU has made `fd` non-blocking. Returns their number, or -1.
 fn write_all(fd: c_int, from: *const c_void, bytes: usize) -> i64 {
-    let mut done = 0;
-    while done < bytes {
-        let rest = from.wrapping_byte_add(done);
-        match next!(c"write", fn(c_int, *const c_void, usize) -> isize, fd, rest, bytes - done) {
-            written @ 1.. => done += written as usize,
-            -1 if [EAGAIN, EINTR].contains(&errno()) => {
-                // SAFETY: `usleep` takes no pointers.
-                unsafe { usleep(1000) };
-            }
-            failed if done == 0 => return failed as i64,
-            _ => break,
-        }
-    }
-    done as i64
+    let write =
+        |rest: &IoVec| next!(c"write", fn(c_int, *const c_void, usize) -> isize, fd, rest.from, rest.bytes);
+    write_whole(&IoVec { from, bytes }, write) as i64
 }
 
 /// Prints the guest's output on `fd`. Without host access, and so in every replay, all output goes to standard

@@ -8,6 +8,7 @@ use crate::output::eprint_line;
 use crate::process::signals::Signals;
 use crate::terminal::RawTerminal;
 use anyhow::{Context, Result};
+use heddle_node::control::spool::Spool;
 use heddle_node::host::user_settings;
 use heddle_qemu::command::StdinUse;
 use heddle_qemu::query::is_query;
@@ -24,14 +25,9 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
-/// The amount of output that waits for a slow reader before the guest is held up.
-const BUFFER_BYTES_MAX: usize = 256 << 20;
-/// The memory that a buffered write needs in addition to its bytes.
-const WRITE_OVERHEAD_BYTES: usize = 64;
 /// The time that a reader gets to take the remaining output after a signal has ended QEMU.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval between checks whether this process has moved to its terminal's foreground.
@@ -93,7 +89,7 @@ fn run(path: &Path, arguments: &[OsString]) -> Result<u8> {
 /// plain QEMU.
 async fn relay(socket: UnixStream, recorder: Pid, mut signals: Signals) -> Result<Option<ExitStatus>> {
     let socket = Arc::new(socket);
-    let (mut messages, mut flushed) = receive(socket.clone());
+    let (mut messages, mut flushed) = receive(socket.clone())?;
     let mut _terminal = None;
     let mut signal = None::<Signal>;
     let by_signal = |signal: Signal| ExitStatus::from_raw(signal.as_raw());
@@ -131,39 +127,32 @@ async fn relay(socket: UnixStream, recorder: Pid, mut signals: Signals) -> Resul
 
 /// Receives the recorder's messages, and writes QEMU's output. Returns the other messages, and a channel that closes
 /// when all output has been written.
-fn receive(socket: Arc<UnixStream>) -> (mpsc::UnboundedReceiver<Message>, oneshot::Receiver<()>) {
+fn receive(socket: Arc<UnixStream>) -> Result<(mpsc::UnboundedReceiver<Message>, oneshot::Receiver<()>)> {
     let (control, messages) = mpsc::unbounded_channel();
     let (is_writing, flushed) = oneshot::channel();
-    let (writes, pending) = std::sync::mpsc::channel::<(bool, Vec<u8>)>();
-    let buffered = Arc::new(AtomicUsize::new(0));
-    let unwritten = buffered.clone();
-    std::thread::spawn(move || {
-        let _is_writing = is_writing;
-        let stdout = std::io::stdout();
-        let stderr = std::io::stderr();
-        for (is_stdout, bytes) in pending {
-            write_all(if is_stdout { stdout.as_fd() } else { stderr.as_fd() }, &bytes);
-            unwritten.fetch_sub(bytes.len() + WRITE_OVERHEAD_BYTES, Ordering::Relaxed);
-        }
-    });
+    let spool = Spool::start(|is_stdout, bytes| match is_stdout {
+        true => write_all(std::io::stdout().as_fd(), bytes),
+        false => write_all(std::io::stderr().as_fd(), bytes),
+    })
+    .context("cannot start a thread")?;
     std::thread::spawn(move || {
         let mut socket = BufReader::new(&*socket);
         while let Ok(message) = Message::read(&mut socket) {
-            let is_stdout = matches!(message, Message::Stdout(_));
             match message {
-                Message::Stdout(bytes) | Message::Stderr(bytes) => {
-                    buffered.fetch_add(bytes.len() + WRITE_OVERHEAD_BYTES, Ordering::Relaxed);
-                    let _ = writes.send((is_stdout, bytes));
-                    while buffered.load(Ordering::Relaxed) > BUFFER_BYTES_MAX {
-                        std::thread::sleep(Duration::from_millis(10));
-                    }
-                }
+                Message::Stdout(bytes) => spool.push(true, &bytes),
+                Message::Stderr(bytes) => spool.push(false, &bytes),
                 Message::Started(_) => drop(control.send(message)),
-                Message::RunPlain | Message::Exit(_) => return drop(control.send(message)),
+                Message::RunPlain | Message::Exit(_) => {
+                    drop(control.send(message));
+                    break;
+                }
             }
         }
+        drop(control);
+        spool.flush();
+        drop(is_writing);
     });
-    (messages, flushed)
+    Ok((messages, flushed))
 }
 
 /// Writes to a stream that may be non-blocking. Like QEMU, ignores a reader that has gone.

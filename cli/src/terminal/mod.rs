@@ -9,13 +9,14 @@ use crate::terminal::input::{KEY_HELP, Keys, Lines};
 use anyhow::{Context, Result};
 use heddle_node::control::console::Console;
 use heddle_node::control::input_script::TextCounter;
+use heddle_node::control::spool::Spool;
 use heddle_node::qemu::record::PendingWriteBack;
 use rustix::process::Signal;
 use std::io::{IsTerminal, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 /// The exit code of a recording that was stopped with Ctrl-C. Shells use the same code for SIGINT.
 const INTERRUPTED: u16 = 130;
@@ -25,6 +26,8 @@ pub struct Terminal {
     raw: Arc<Option<RawTerminal>>,
     interrupt: tokio::task::JoinHandle<()>,
     was_terminated: Arc<AtomicBool>,
+    /// The guest's output on its way to standard output.
+    spool: Arc<Spool<()>>,
     /// Whether the guest's output so far ends in the middle of a line.
     is_mid_line: Arc<AtomicBool>,
 }
@@ -37,7 +40,14 @@ impl Terminal {
         let (input_sender, input) = mpsc::channel(16);
         let (prompt_sender, prompts) = std::sync::mpsc::channel();
         let waits_for_prompt = options.prompt.as_ref().is_some_and(|prompt| !prompt.is_empty());
+        let print = |(), bytes: &[u8]| {
+            let mut out = std::io::stdout().lock();
+            // Like QEMU, ignore a reader that has gone.
+            let _ = out.write_all(bytes).and_then(|()| out.flush());
+        };
+        let spool = Arc::new(Spool::start(print).context("cannot start the console thread")?);
         let mut watcher = Watcher {
+            spool: spool.clone(),
             prompt: TextCounter::exact(options.prompt.as_deref().unwrap_or_default()),
             prompts_seen: 0,
             prompts: prompt_sender,
@@ -62,7 +72,7 @@ impl Terminal {
             stop_on_interrupt(interrupted, stop_sender, outbox, raw.clone(), was_terminated.clone());
         let interrupt = tokio::spawn(stopping);
         let console = Console { input, output: Box::new(move |bytes| watcher.print(bytes)), stop };
-        Ok((Terminal { raw, interrupt, was_terminated, is_mid_line }, console))
+        Ok((Terminal { raw, interrupt, was_terminated, spool, is_mid_line }, console))
     }
 
     /// Returns whether SIGTERM or SIGHUP has stopped the guest. Unlike Ctrl-C, they usually come from a timeout.
@@ -70,16 +80,28 @@ impl Terminal {
         self.was_terminated.load(Ordering::Relaxed)
     }
 
-    /// Restores the terminal's settings.
-    pub fn close(self) {
+    /// Restores the terminal's settings, and waits until the reader has taken the guest's output. Returns false if a signal
+    /// has ended that wait.
+    pub async fn close(self) -> bool {
         self.interrupt.abort();
         if let Some(raw) = &*self.raw {
             raw.restore();
         }
+        // The runtime would wait for a blocking task when it shuts down.
+        let (is_writing, flushed) = oneshot::channel::<()>();
+        std::thread::spawn(move || {
+            self.spool.flush();
+            drop(is_writing);
+        });
+        let is_flushed = tokio::select! {
+            _ = flushed => true,
+            () = shutdown_signal() => false,
+        };
         // Make the next message start on a new line.
         if self.is_mid_line.load(Ordering::Relaxed) {
             output::eprint_line("");
         }
+        is_flushed
     }
 }
 
@@ -166,6 +188,7 @@ fn exit_interrupted(outbox: &str) -> ! {
 
 /// Prints the guest's output, and searches it for the text of `--prompt`.
 struct Watcher {
+    spool: Arc<Spool<()>>,
     prompt: TextCounter,
     prompts_seen: u64,
     prompts: std::sync::mpsc::Sender<()>,
@@ -176,8 +199,7 @@ struct Watcher {
 impl Watcher {
     fn print(&mut self, bytes: &[u8]) {
         if !self.is_quiet {
-            let mut out = std::io::stdout().lock();
-            let _ = out.write_all(bytes).and_then(|()| out.flush());
+            self.spool.push((), bytes);
             if let Some(last) = bytes.last() {
                 self.is_mid_line.store(*last != b'\n', Ordering::Relaxed);
             }

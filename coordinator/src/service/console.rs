@@ -127,8 +127,8 @@ impl Consoles {
         let (sender, printed) = mpsc::channel(16);
         tokio::spawn(async move {
             let mut replies = reply.into_inner();
-            while let Ok(Some(reply)) = replies.message().await {
-                if sender.send(Ok(reply)).await.is_err() {
+            while let Some(reply) = replies.message().await.transpose() {
+                if sender.send(reply).await.is_err() {
                     return;
                 }
             }

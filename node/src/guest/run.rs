@@ -80,7 +80,7 @@ impl Runner<'_> {
         let (stop_sender, stop) = mpsc::unbounded_channel();
         // Only a watched guest takes input from a user. Any other guest must be able to see that none will come.
         let input = if self.plan.guest.is_watched { input } else { mpsc::channel(1).1 };
-        let screen = Arc::new(GuestConsole::new(typed, stop_sender.clone()));
+        let screen = Arc::new(GuestConsole::new(typed, stop_sender.clone(), self.plan.guest.is_watched));
         let registration = self.screens.register(self.job, screen.clone());
         let console = Console { input, output: Box::new(move |bytes| screen.print(bytes)), stop };
 

@@ -10,6 +10,8 @@ use tonic::{Status, Streaming};
 
 /// The amount of recent output that is retained for clients that attach late.
 const KEPT_BYTES: usize = 1 << 20;
+/// The amount of output that may wait for the user who watches the guest. Beyond it, the user counts as gone.
+const UNREAD_BYTES_MAX: usize = 256 << 20;
 /// How long the console of a watched run stays available after the guest has ended.
 const LINGER: Duration = Duration::from_secs(10);
 
@@ -18,6 +20,8 @@ struct Printed {
     bytes: Vec<u8>,
     /// The number of older bytes that were dropped from the front of `bytes`.
     dropped: u64,
+    /// If a user watches the guest, the offset up to which a client has received the output.
+    read: Option<u64>,
 }
 
 /// The console of one running guest.
@@ -30,28 +34,41 @@ pub struct GuestConsole {
 }
 
 impl GuestConsole {
-    /// Creates an empty console that forwards input to `typed` and stop requests to `stop`.
-    pub fn new(typed: mpsc::Sender<Vec<u8>>, stop: mpsc::UnboundedSender<u16>) -> GuestConsole {
-        GuestConsole { printed: Mutex::default(), has_ended: watch::channel(false).0, typed, stop }
+    /// Creates an empty console that forwards input to `typed` and stop requests to `stop`. The console of a watched guest
+    /// keeps its output until a client has received it.
+    pub fn new(
+        typed: mpsc::Sender<Vec<u8>>,
+        stop: mpsc::UnboundedSender<u16>,
+        is_watched: bool,
+    ) -> GuestConsole {
+        let printed = Mutex::new(Printed { read: is_watched.then_some(0), ..Printed::default() });
+        GuestConsole { printed, has_ended: watch::channel(false).0, typed, stop }
     }
 
     /// Appends guest output.
     pub fn print(&self, bytes: &[u8]) {
         let mut printed = self.printed.lock();
         printed.bytes.extend_from_slice(bytes);
-        if printed.bytes.len() > 2 * KEPT_BYTES {
-            let excess = printed.bytes.len() - KEPT_BYTES;
+        if printed.bytes.len() > UNREAD_BYTES_MAX {
+            printed.read = None;
+        }
+        let unneeded = printed.read.map_or(usize::MAX, |read| (read - printed.dropped) as usize);
+        let excess = printed.bytes.len().saturating_sub(KEPT_BYTES).min(unneeded);
+        if excess > printed.bytes.len() / 2 {
             printed.bytes.drain(..excess);
             printed.dropped += excess as u64;
         }
         self.has_ended.send_modify(|_| {});
     }
 
-    /// Returns the retained output from offset `at` onwards, and the offset of its end.
+    /// Returns the next part of the retained output from offset `at` onwards, and the offset of its end.
     fn read_from(&self, at: u64) -> (Vec<u8>, u64) {
-        let printed = self.printed.lock();
+        let mut printed = self.printed.lock();
         let from = (at.saturating_sub(printed.dropped) as usize).min(printed.bytes.len());
-        (printed.bytes[from..].to_vec(), printed.dropped + printed.bytes.len() as u64)
+        let to = printed.bytes.len().min(from + KEPT_BYTES);
+        let end = printed.dropped + to as u64;
+        printed.read = printed.read.map(|read| read.max(end));
+        (printed.bytes[from..to].to_vec(), end)
     }
 
     /// Streams the retained output and all later output. The stream ends after the guest's last byte.
@@ -65,11 +82,11 @@ impl GuestConsole {
                 let is_last = *has_ended.borrow_and_update();
                 let (printed, next) = self.read_from(at);
                 at = next;
-                let reply = v1::ConsoleReply { printed: printed.into() };
-                if !reply.printed.is_empty() && sender.send(Ok(reply)).await.is_err() {
-                    return;
-                }
-                if is_last || has_ended.changed().await.is_err() {
+                let is_done = match printed.is_empty() {
+                    true => is_last || has_ended.changed().await.is_err(),
+                    false => sender.send(Ok(v1::ConsoleReply { printed: printed.into() })).await.is_err(),
+                };
+                if is_done {
                     return;
                 }
             }
@@ -168,7 +185,7 @@ mod tests {
 
     #[test]
     fn keeps_only_recent_output() {
-        let screen = GuestConsole::new(mpsc::channel(1).0, mpsc::unbounded_channel().0);
+        let screen = GuestConsole::new(mpsc::channel(1).0, mpsc::unbounded_channel().0, false);
         screen.print(&vec![b'a'; 2 * KEPT_BYTES]);
         screen.print(b"end");
         let (kept, end) = screen.read_from(0);
@@ -177,7 +194,7 @@ mod tests {
     }
 
     fn register(screens: &GuestConsoles) -> (Arc<GuestConsole>, Registration) {
-        let screen = Arc::new(GuestConsole::new(mpsc::channel(1).0, mpsc::unbounded_channel().0));
+        let screen = Arc::new(GuestConsole::new(mpsc::channel(1).0, mpsc::unbounded_channel().0, true));
         (screen.clone(), screens.register("job", screen))
     }
 
@@ -187,6 +204,14 @@ mod tests {
             output.extend_from_slice(&reply.unwrap().printed);
         }
         output
+    }
+
+    #[tokio::test]
+    async fn slow_client_of_a_watched_guest_gets_all_output() {
+        let (screen, registration) = register(&GuestConsoles::default());
+        (0..5).for_each(|_| screen.print(&vec![b'a'; KEPT_BYTES]));
+        drop(registration);
+        assert_eq!(read_to_end(screen.stream()).await.len(), 5 * KEPT_BYTES);
     }
 
     #[tokio::test]

@@ -5,6 +5,7 @@ use parking_lot::Mutex;
 use rustix::fs::Mode;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit, umask};
 use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
 use std::sync::OnceLock;
@@ -61,16 +62,29 @@ pub fn exec(command: &mut Command) -> io::Error {
 /// Closes the files that this process inherited, apart from the standard streams. A user who passed a pipe or a lock for
 /// QEMU expects it to be released when QEMU exits.
 pub fn close_inherited_files() {
+    for descriptor in inherited_descriptors() {
+        let _ = nix::unistd::close(descriptor);
+    }
+}
+
+/// Returns a duplicate of a file that this process has inherited.
+#[expect(unsafe_code, reason = "no safe function takes a descriptor by its number")]
+pub(crate) fn duplicate_inherited(descriptor: i32) -> std::io::Result<OwnedFd> {
+    if !inherited_descriptors().any(|inherited| inherited == descriptor) {
+        return Err(rustix::io::Errno::BADF.into());
+    }
+    // SAFETY: the descriptor is open, and only `close_inherited_files` closes it, after the guest has ended.
+    unsafe { BorrowedFd::borrow_raw(descriptor) }.try_clone_to_owned()
+}
+
+fn inherited_descriptors() -> impl Iterator<Item = i32> {
     let entries = std::fs::read_dir("/proc/self/fdinfo").into_iter().flatten().flatten();
     // Every file that Heddle opens itself is marked close-on-exec.
-    let inherited = entries.filter_map(|entry| {
+    entries.filter_map(|entry| {
         let descriptor: i32 = entry.file_name().to_str()?.parse().ok()?;
         let info = std::fs::read_to_string(entry.path()).ok()?;
         let flags =
             info.lines().find_map(|line| i32::from_str_radix(line.strip_prefix("flags:")?.trim(), 8).ok())?;
         (descriptor > 2 && flags & libc::O_CLOEXEC == 0).then_some(descriptor)
-    });
-    for descriptor in inherited {
-        let _ = nix::unistd::close(descriptor);
-    }
+    })
 }

@@ -20,7 +20,10 @@ const GUESTS: [(&str, &str); 4] = [
     ("exits", "mov $16,%eax; out %eax,$0xf4"),
     ("halts", "3: hlt; jmp 3b"),
     ("key", "mov $0x3fd,%dx; 3: in %dx,%al; test $1,%al; jz 3b; mov $0x3f8,%dx; in %dx,%al; out %al,$0xf4"),
-    ("floods", "mov $300000,%ecx; mov $46,%al; 3: out %al,%dx; loop 3b; mov $16,%eax; out %eax,$0xf4"),
+    (
+        "floods",
+        "mov $300000,%ecx; mov $46,%al; 3: out %al,%dx; loop 3b; mov $33,%al; out %al,%dx; mov $16,%eax; out %eax,$0xf4",
+    ),
 ];
 
 /// An embedded cluster and a directory of guests.
@@ -276,7 +279,43 @@ async fn output_waits_for_a_harness_that_reads_late() {
     let mut command = suite.harness("", "$QEMU -serial stdio -kernel floods.elf");
     let exec = Child::spawn_undrained(command.stdin(Stdio::null()));
     until("the seal", async || (suite.recordings() == ["floods sealed"]).then_some(())).await;
-    assert_eq!(exec.wait_with_output().stdout.len(), 300_006);
+    assert_eq!(exec.wait_with_output().stdout.len(), 300_007);
+}
+
+#[tokio::test]
+async fn end_conditions_see_the_output_that_waits_for_its_reader() {
+    let suite = Suite::new();
+    let line = format!(
+        "record qemu --name g --success-code 33 --fail-on .! -- {QEMU} -serial stdio -kernel floods.elf"
+    );
+    let record = Child::spawn_undrained(suite.heddle(&line).stdin(Stdio::null()).stderr(Stdio::piped()));
+    until("the seal", async || (suite.recordings() == ["g sealed"]).then_some(())).await;
+    let output = record.wait_with_output();
+    assert_eq!(output.stdout.len(), 300_007);
+    assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains("printed \".!\""));
+}
+
+#[tokio::test]
+async fn socket_that_is_read_only_after_the_exit_gets_all_output() {
+    let suite = Suite::new();
+    let mut exec = Child::spawn(
+        &mut suite.harness("--strict", "$QEMU -serial unix:serial,server=on -kernel floods.elf"),
+    );
+    let mut serial =
+        until("the socket", async || UnixStream::connect(suite.dir.path().join("serial")).ok()).await;
+    assert_eq!(exec.wait().code(), Some(33));
+    assert_eq!(std::io::copy(&mut serial, &mut std::io::sink()).unwrap(), 300_007);
+}
+
+#[test]
+fn inherited_socket_gets_all_output() {
+    let suite = Suite::new();
+    let (mut serial, guest_end) = UnixStream::pair().unwrap();
+    let script = "$QEMU -chardev socket,id=c,fd=7 -serial chardev:c -kernel floods.elf 7<&0";
+    let mut exec =
+        Child::spawn(suite.harness("--strict --verify", script).stdin(std::os::fd::OwnedFd::from(guest_end)));
+    assert_eq!(std::io::copy(&mut serial, &mut std::io::sink()).unwrap(), 300_007);
+    assert_eq!(exec.wait().code(), Some(33));
 }
 
 #[test]

@@ -207,7 +207,7 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
     let (recorded, verification) =
         lifecycle::verify_during(cluster, recording, follows.then(|| opened(&watermarks))).await;
     let was_terminated = terminal.was_terminated();
-    terminal.close();
+    terminal.close().await;
     let (recorded, Supervised { failure, lacks_exit_code, .. }) = recorded?;
     qemu::report_disk_writes(&recorded.disk_writes, !common.quiet && !output::is_machine_readable(format));
     let failure = failure.map(|failure| (failure.kind, failure.reason));

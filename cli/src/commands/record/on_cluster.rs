@@ -98,7 +98,7 @@ async fn run_interactive(
     // The guest's last output may still be in flight.
     let _drained = tokio::time::timeout(Duration::from_secs(5), forwarding).await;
     let was_terminated = terminal.was_terminated();
-    terminal.close();
+    terminal.close().await;
     let run = job?.tasks.iter().find_map(|task| serde_json::from_slice(&task.verdict).ok());
     let Some(TaskResult::Recorded(mut run)) = run else {
         return Err(coded(UNEXPECTED, format!("{id} ended without making a recording")));

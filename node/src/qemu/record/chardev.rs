@@ -13,6 +13,7 @@ mod early;
 mod ending;
 mod host;
 mod mux;
+mod output;
 
 pub use early::EarlySockets;
 
@@ -29,6 +30,7 @@ use heddle_qemu::command::{
 use heddle_qemu::semihosting;
 use host::{Host, open_pipe};
 use mux::Mux;
+use output::HostOutput;
 use parking_lot::Mutex;
 use rustix::event::PollFlags;
 use rustix::fs::{CWD, Mode, mkfifoat};
@@ -128,7 +130,7 @@ impl Chardevs {
             logs_devices: OnceLock::new(),
             stop: stop.clone(),
         };
-        let mut relay = Relay { shared: Arc::new(shared), stdio: None, threads: vec![] };
+        let mut relay = Relay { shared: Arc::new(shared), stdio: None, lines: vec![], threads: vec![] };
         let mut waiting = vec![];
         for (channel, host, log) in self.channels {
             let line = relay.add(&channel, host, log, &stdin, scratch)?;
@@ -136,6 +138,7 @@ impl Chardevs {
             if channel.backend == Backend::Stdio {
                 relay.stdio = Some(line);
             } else {
+                relay.lines.push(line.clone());
                 relay.threads.push(spawn(move || line.read_host())?);
             }
         }
@@ -162,6 +165,8 @@ impl Chardevs {
 pub(super) struct Relay {
     shared: Arc<Shared>,
     stdio: Option<Arc<Line>>,
+    /// The other channels.
+    lines: Vec<Arc<Line>>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -224,9 +229,12 @@ impl Relay {
             spawn(move || shared.feed(&port, &queue, &input, &queued))?;
         }
         let kinds = channel.ports.iter().map(|port| port.kind);
+        let shared = self.shared.clone();
+        let output = (!is_stdio).then(|| HostOutput::start(move || shared.ending.has_ended())).transpose()?;
         let line = Arc::new(Line {
             shared: self.shared.clone(),
             host: (!is_stdio).then_some(host),
+            output,
             log,
             stdout_copies: channel.stdout_copies(),
             mux: channel.escape.map(|escape| Mutex::new(Mux::new(escape, kinds, channel.focus))),
@@ -270,6 +278,7 @@ impl Drop for Relay {
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
+        self.lines.iter().filter_map(|line| line.output.as_ref()).for_each(HostOutput::finish);
         self.shared.console.lock().take();
     }
 }
@@ -310,6 +319,8 @@ struct Line {
     shared: Arc<Shared>,
     /// The host side, or `None` for the user's console.
     host: Option<Host>,
+    /// The output on its way to `host`.
+    output: Option<HostOutput>,
     log: Option<File>,
     /// The number of times that the output goes to the user's console.
     stdout_copies: usize,
@@ -398,8 +409,10 @@ impl Line {
             // As in QEMU, a log file that cannot be written does not stop the guest.
             let _ = log.write_all(bytes);
         }
-        if let Some(host) = &self.host {
-            host.write(bytes, &self.shared.ending);
+        if let Some((output, connection)) =
+            self.output.as_ref().zip(self.host.as_ref().and_then(Host::current))
+        {
+            output.push(connection, bytes);
         }
         for _ in 0..self.stdout_copies {
             self.shared.console.lock().iter_mut().for_each(|output| output(bytes));

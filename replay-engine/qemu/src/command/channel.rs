@@ -150,4 +150,6 @@ pub enum Address {
     Unix(PathBuf),
     /// A host and a port. An empty host stands for all of this host's addresses.
     Tcp(String, u16),
+    /// The descriptor of an inherited socket, which is connected or listens already.
+    Inherited(i32),
 }

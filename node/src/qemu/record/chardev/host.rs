@@ -1,6 +1,7 @@
 //! Opens the host side of a character device as QEMU would: a file, a pipe, a pseudo-terminal or a socket.
 
 use super::ending::Ending;
+use crate::host::user_settings::duplicate_inherited;
 use anyhow::{Context, Result};
 use heddle_qemu::command::{Address, Backend, OutputFile, Socket};
 use parking_lot::Mutex;
@@ -42,9 +43,16 @@ pub(super) struct Host {
     pub(super) pty_path: Option<String>,
 }
 
-struct Connection {
+/// The files of one client.
+pub(super) struct Connection {
     input: Option<File>,
-    output: File,
+    pub(super) output: File,
+}
+
+impl PartialEq for Connection {
+    fn eq(&self, other: &Connection) -> bool {
+        std::ptr::eq(self, other)
+    }
 }
 
 impl Host {
@@ -113,16 +121,9 @@ impl Host {
         }
     }
 
-    /// Writes output, and waits while the client is not reading.
-    pub(super) fn write(&self, bytes: &[u8], ending: &Ending) {
-        if let Some(connection) = self.current() {
-            ending.write(&connection.output, bytes);
-        }
-    }
-
     /// Returns the connection, and accepts a waiting client if there is none. The writer calls this too, so that a
     /// client gets all output from the moment at which it has connected.
-    fn current(&self) -> Option<Arc<Connection>> {
+    pub(super) fn current(&self) -> Option<Arc<Connection>> {
         let mut connection = self.connection.lock();
         if connection.is_none() {
             let accept = |listener| accept_with(listener, SocketFlags::CLOEXEC).ok();
@@ -179,6 +180,7 @@ impl Host {
                 let host = if host.is_empty() { "localhost" } else { host };
                 TcpStream::connect((host, *port)).map(OwnedFd::from)
             }
+            Address::Inherited(descriptor) => inherited_socket(*descriptor),
         };
         let connection = self.greet(stream.with_context(|| format!("cannot connect to {address}"))?)?;
         *self.connection.get_mut() = Some(connection);
@@ -231,6 +233,7 @@ pub(super) fn describe(address: &Address) -> String {
     match address {
         Address::Unix(path) => format!("unix:{}", path.display()),
         Address::Tcp(host, port) => format!("tcp:{}:{port}", if host.is_empty() { "0.0.0.0" } else { host }),
+        Address::Inherited(descriptor) => format!("fd:{descriptor}"),
     }
 }
 
@@ -256,8 +259,20 @@ fn set_nonblocking(file: impl AsFd) -> Result<()> {
     Ok(fcntl_setfl(&file, fcntl_getfl(&file)? | OFlags::NONBLOCK)?)
 }
 
+fn inherited_socket(descriptor: i32) -> std::io::Result<OwnedFd> {
+    let socket = duplicate_inherited(descriptor)?;
+    // This fails for any other kind of file.
+    sockopt::socket_type(&socket)?;
+    Ok(socket)
+}
+
 fn listen(address: &Address) -> std::io::Result<Vec<OwnedFd>> {
     match address {
+        Address::Inherited(descriptor) => {
+            let socket = inherited_socket(*descriptor)?;
+            rustix::net::listen(&socket, 1)?;
+            Ok(vec![socket])
+        }
         Address::Unix(path) => {
             // Like QEMU, replace the socket of an earlier run.
             let _ = std::fs::remove_file(path);

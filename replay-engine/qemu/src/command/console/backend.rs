@@ -82,9 +82,11 @@ impl Spec {
 
 fn take_socket(properties: &mut Vec<(String, String)>) -> Option<Socket> {
     let is_server = take_flag(properties, "server").unwrap_or(false);
-    let address = match take(properties, "path") {
-        Some(path) => Address::Unix(path.into()),
-        None => {
+    let address = match (take(properties, "path"), take(properties, "fd")) {
+        (Some(_), Some(_)) => return None,
+        (Some(path), None) => Address::Unix(path.into()),
+        (None, Some(descriptor)) => Address::Inherited(descriptor.parse().ok().filter(|number| *number > 2)?),
+        (None, None) => {
             // With port 0, the user asks QEMU's monitor for the port that it chose.
             let port = take(properties, "port")?.parse().ok().filter(|port| *port != 0)?;
             Address::Tcp(take_host(properties, is_server)?, port)

@@ -128,6 +128,7 @@ fn parses_socket_forms() {
         ),
         ("-serial mon:tcp::44,server,ipv4=on", socket(tcp("0.0.0.0"), true, true, false)),
         ("-serial mon:tcp:localhost:44,ipv4", socket(tcp("127.0.0.1"), false, false, false)),
+        ("-chardev socket,id=c,fd=7 -serial chardev:c", socket(Address::Inherited(7), false, false, false)),
         ("-serial unix:a,,b", socket(Address::Unix("a,b".into()), false, false, false)),
         (
             "-chardev socket,id=c,host=::1,port=44,server=on,wait=off -serial chardev:c",
