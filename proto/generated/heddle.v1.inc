@@ -117,6 +117,10 @@ pub struct LabelRequest {
     >,
     #[prost(string, repeated, tag = "3")]
     pub remove: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The token with which the recording was opened for writing. A caller that supplies it needs no other
+    /// permission to move the recording to the trash.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub token: ::prost::bytes::Bytes,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LabelReply {}

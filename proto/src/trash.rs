@@ -20,7 +20,7 @@ pub const DEADLINE_NOTES: &str = "archive/trash/";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct TrashMark {
-    /// The name of the policy that deleted the recording, or `archive apply`.
+    /// The name of the policy that deleted the recording, or the command, such as `archive apply`.
     pub deleted_by: String,
     /// The time of the deletion. It identifies the deletion, and has no effect on the grace period.
     pub deleted_unix_ms: u64,

@@ -91,7 +91,7 @@ impl Changes<'_> {
 
 fn warn(change: &Change, error: &StoreError) {
     match &change.action {
-        Action::Delete => eprintln!("heddle: cannot delete the recording {}: {error}", change.id.short()),
+        Action::Delete | Action::Trash(_) => eprintln!("heddle: cannot delete the recording {}: {error}", change.id.short()),
         // A rerun needs no mark on a good run.
         Action::Label(labels)
             if labels.get(RunFailure::LABEL) == Some(&None)

@@ -3,6 +3,8 @@
 use crate::delivery::end_file::write_atomically;
 use crate::delivery::leftover;
 use anyhow::Result;
+use heddle_link::clock::unix_ms;
+use heddle_proto::trash::{GRACE_SECONDS, TrashMark};
 use heddle_proto::{RecordingId, v1};
 use heddle_store::{StoreClient, StoreError};
 use serde::{Deserialize, Serialize};
@@ -12,13 +14,21 @@ use std::path::Path;
 
 pub(crate) const EXTENSION: &str = "change";
 
+/// The name under which the trash lists the recordings of [`Action::Trash`].
+const DELETED_BY: &str = "exec --keep fail";
+
+/// The labels to set, and those to remove.
+pub type Labels = BTreeMap<String, Option<String>>;
+
 /// What to do with a recording.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
     /// Set these labels, and remove those without a value.
-    Label(BTreeMap<String, Option<String>>),
-    /// Delete the recording.
+    Label(Labels),
+    /// Change the labels in the same way, and move the recording to the trash. A later change of labels would undelete it.
+    Trash(Labels),
+    /// Delete the recording for good.
     Delete,
 }
 
@@ -36,8 +46,17 @@ pub struct Change {
 impl Change {
     /// Makes the change now.
     pub async fn apply(&self, store: &StoreClient) -> Result<(), StoreError> {
-        let Action::Label(labels) = &self.action else { return store.delete_as(self.id, &self.token).await };
         let mut request = v1::LabelRequest { recording: self.id.to_vec().into(), ..Default::default() };
+        let labels = match &self.action {
+            Action::Delete => return store.delete_as(self.id, &self.token).await,
+            Action::Label(labels) => labels,
+            Action::Trash(labels) => {
+                let mark = TrashMark::new(DELETED_BY, unix_ms(), GRACE_SECONDS);
+                request.set.insert(TrashMark::LABEL.into(), mark.to_label());
+                request.token = self.token.to_vec().into();
+                labels
+            }
+        };
         for (key, value) in labels.clone() {
             match value {
                 Some(value) => drop(request.set.insert(key, value)),

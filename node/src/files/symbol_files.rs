@@ -41,7 +41,7 @@ pub async fn attach(client: &StoreClient, id: RecordingId, files: &[LocalSymbolF
         SymbolFile::COUNT_MAX
     );
     let set = [(SymbolFile::LABEL.into(), SymbolFile::to_label(&all))].into();
-    let request = v1::LabelRequest { recording: id.to_vec().into(), set, remove: vec![] };
+    let request = v1::LabelRequest { recording: id.to_vec().into(), set, ..Default::default() };
     client.label(request).await.context("cannot attach the symbol files")
 }
 

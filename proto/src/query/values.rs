@@ -30,8 +30,7 @@ impl ValueRequest {
     }
 }
 
-/// The answer to a [`ValueRequest`] for one hit. It travels as JSON in [`Hit::text`], because a new field would break
-/// programs that construct a [`Hit`].
+/// The answer to a [`ValueRequest`] for one hit. It travels as JSON in [`Hit::text`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]

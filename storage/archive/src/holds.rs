@@ -156,7 +156,10 @@ pub(crate) async fn undelete_if_lost(
 pub async fn reinstate(catalog: &Catalog, row: &v1::RecordingRow, entry: &Entry) -> Result<()> {
     let Some(hold) = lost_hold(catalog, row, entry).await? else { return Ok(()) };
     let set = [(HOLD.to_string(), hold)].into();
-    catalog.store.label(v1::LabelRequest { recording: row.recording.clone(), set, remove: vec![] }).await?;
+    catalog
+        .store
+        .label(v1::LabelRequest { recording: row.recording.clone(), set, ..Default::default() })
+        .await?;
     tracing::warn!(
         "recording {} has a legal hold in the archive or backup that this cluster did not have; the hold has been restored",
         entry.recording.short()

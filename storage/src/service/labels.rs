@@ -87,7 +87,7 @@ impl StoreService {
             )));
         }
         if !caller.has(Role::Operator) && request.set.contains_key(TrashMark::LABEL) {
-            return Err(Status::permission_denied("moving a recording to the trash needs the role operator"));
+            self.authorizer.authorize_writer(shard, recording, &request.token).await?;
         }
         if request.set.contains_key(TrashMark::LABEL) && !is_in_trash(&labels_of(&old)) {
             self.authorizer.check_not_paused(recording).await?;

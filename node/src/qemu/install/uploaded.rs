@@ -120,7 +120,9 @@ impl Packed {
         };
         if let Some(copy) = others.iter().find(is_identical) {
             let set = labels.into_iter().collect();
-            store.label(v1::LabelRequest { recording: copy.id.to_vec().into(), set, remove: vec![] }).await?;
+            store
+                .label(v1::LabelRequest { recording: copy.id.to_vec().into(), set, ..Default::default() })
+                .await?;
             return Ok(());
         }
         let id = RecordingId(rand::random());

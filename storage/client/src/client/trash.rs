@@ -20,7 +20,7 @@ impl StoreClient {
             return self.delete(id).await;
         }
         let set = [(TrashMark::LABEL.into(), mark.to_label())].into();
-        self.label(v1::LabelRequest { recording: id.to_vec().into(), set, remove: vec![] }).await
+        self.label(v1::LabelRequest { recording: id.to_vec().into(), set, ..Default::default() }).await
     }
 
     /// Deletes a recording in the trash for good. Fails with [`StoreError::Conflict`] if it has been undeleted.

@@ -181,7 +181,7 @@ async fn labels_and_policies_survive_the_loss_of_the_cluster() {
     lost.each(&["archive set file:DIR/archive", "archive push -l name", "label r1 keep=yes"]);
     // A gRPC client changes only the cluster's label. The policy copies it, although it does not select the recording.
     let set = [("keep".to_string(), "yes".to_string())].into();
-    let request = heddle_proto::v1::LabelRequest { recording: vec![2; 16].into(), set, remove: vec![] };
+    let request = heddle_proto::v1::LabelRequest { recording: vec![2; 16].into(), set, ..Default::default() };
     lost.client.store.label(request).await.unwrap();
     lost.each(&["delete recording r3", "archive sweep --older-than 0s"]);
     lost.with_input("policy apply -f -", file).expect(0);

@@ -77,7 +77,10 @@ async fn node_without_qemu_uses_modules_that_were_stored_later() {
     let keep = async || ensure_stored(&store, &builds, &builds[0].name).await.unwrap();
     let first = keep().await;
     let set = [("team".to_string(), "display".to_string())].into();
-    store.label(v1::LabelRequest { recording: first[0].to_vec().into(), set, remove: vec![] }).await.unwrap();
+    store
+        .label(v1::LabelRequest { recording: first[0].to_vec().into(), set, ..Default::default() })
+        .await
+        .unwrap();
     let refused = heddle(&["replay", "gpu"]);
     assert!(refused.code != 0 && refused.err.contains("'qxl' is not a valid device"), "{}", refused.err);
 
