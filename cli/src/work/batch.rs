@@ -539,18 +539,21 @@ fn test_cases(
     results: &[FinishedJob],
 ) -> Vec<Case> {
     let mut counts: HashMap<&str, usize> = HashMap::new();
-    for recording in order.iter().filter_map(|id| recordings.get(id)) {
-        *counts.entry(&recording.manifest.name).or_default() += 1;
-    }
+    let ended: HashMap<RecordingId, &FinishedJob> = results.iter().map(|job| (job.id, job)).collect();
+    // Usually there is one test case per recording. Use one per finished job instead if several jobs ran on
+    // one recording, or if the caller did not pass the recordings.
+    let is_per_job = ended.len() < results.len() || order.is_empty();
+    let names = match is_per_job {
+        true => Vec::from_iter(results.iter().map(|job| &job.name)),
+        false => Vec::from_iter(order.iter().filter_map(|id| Some(&recordings.get(id)?.manifest.name))),
+    };
+    names.into_iter().for_each(|name| *counts.entry(name).or_default() += 1);
     let name_of = |id: RecordingId, name: &str, suite: Option<&String>| {
         let class = junit::class(suite);
         let is_shared = counts.get(name).is_some_and(|count| *count > 1);
         (class, if is_shared { format!("{name} {}", id.short()) } else { name.to_string() })
     };
-    let ended: HashMap<RecordingId, &FinishedJob> = results.iter().map(|job| (job.id, job)).collect();
-    // Usually there is one test case per recording. Use one per finished job instead if several jobs ran on
-    // one recording, or if the caller did not pass the recordings.
-    if ended.len() < results.len() || order.is_empty() {
+    if is_per_job {
         return results
             .iter()
             .map(|job| {
