@@ -14,7 +14,7 @@ mod substitute;
 
 pub use context::{Emulators, TaskContext};
 pub(crate) use inspection::send_console;
-pub use rerun::{CHANGED_FROM, Rerun, shows_serial_file};
+pub use rerun::{Rerun, shows_serial_file};
 
 use crate::control::console::{Console, Watermarks};
 use crate::control::gdb_server::{DebugOptions, GdbServer};

@@ -16,20 +16,19 @@ mod screen;
 mod supervisor;
 mod transcript;
 
-pub use conclusion::NO_EXIT_CODE;
 pub use fingerprint::fingerprint;
 pub use judge::{Conditions, Failure};
 pub use masks::{InvalidPattern, Masks};
 pub use screen::{GuestConsole, GuestConsoles};
 pub use supervisor::{Supervised, Supervisor, Typing};
 
-use crate::backend::{CHANGED_FROM, Recording};
+use crate::backend::Recording;
 use crate::control::Control;
 use crate::files::symbol_files;
 use anyhow::{Context, Result, bail, ensure};
-use conclusion::{conclude, end_labels};
+use conclusion::{Concluded, conclude};
 use heddle_link::boxed;
-use heddle_proto::run::{ConsoleComparison, JOB, Recorded, RunOptions, RunPlan, Typed};
+use heddle_proto::run::{CHANGED_FROM, ConsoleComparison, JOB, Recorded, RunOptions, RunPlan, Typed};
 use heddle_proto::verdict::substitute_remark;
 use heddle_proto::{Manifest, RecordingId, v1};
 use heddle_store::StoreClient;
@@ -49,7 +48,8 @@ pub async fn run(
     control: Control,
 ) -> Result<Recorded> {
     let plan: RunPlan = serde_json::from_slice(&task.guest).context("cannot parse the task's guest plan")?;
-    let masks = Masks::new(&plan.ignore)?;
+    let mut masks = Masks::new(&plan.ignore)?;
+    masks.ignores_banners = !plan.fail_on_diff;
     let store = &source.context.store;
     let number = task.job.rsplit_once('.').and_then(|(_, number)| number.parse().ok()).unwrap_or(0);
     ensure!(!control.cancel.load(Ordering::Relaxed), "the task was cancelled");
@@ -99,7 +99,9 @@ pub async fn run(
     let started = Instant::now();
     let mut run = runner.run().await?;
     let seconds = started.elapsed().as_secs_f64();
-    let (failure, mut details) = conclude(&runner, &masks, &mut run).await;
+    let concluded = conclude(&runner, &masks, &mut run).await;
+    let set = HashMap::from_iter(concluded.labels(&runner));
+    let Concluded { failure, mut details, .. } = concluded;
     let manifest = &source.manifest;
     if let Some(name) = against {
         details.notes.push(candidate_note(name));
@@ -129,7 +131,6 @@ pub async fn run(
     {
         bail!("cannot apply --fail-on-diff, because {reason}");
     }
-    let set = HashMap::from_iter(end_labels(&runner, failure.as_ref()));
     if is_kept && !set.is_empty() {
         let request =
             v1::LabelRequest { recording: run.recorded.id.to_vec().into(), set, ..Default::default() };
@@ -176,7 +177,7 @@ fn ensure_comparable(source: &Recording, original: Option<&Original>) -> Result<
     }
     if let Some(good) = source.manifest.labels.get(CHANGED_FROM) {
         bail!(
-            "recording {id} is a rerun that failed that check itself; rerun {good} instead, or accept the change \
+            "recording {id} is a rerun whose output was not accepted; rerun {good} instead, or accept the change \
              with `heddle label {id} {CHANGED_FROM}-`"
         );
     }

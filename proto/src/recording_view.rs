@@ -169,7 +169,13 @@ impl RecordingView {
 
     /// Returns the labels that listings and selectors see, which excludes those that Heddle itself uses.
     fn visible_labels(labels: &BTreeMap<String, String>) -> BTreeMap<String, String> {
-        let hidden = [RunOptions::LABEL, RunFailure::LABEL, SymbolFile::LABEL, TrashMark::LABEL];
+        let hidden = [
+            RunOptions::LABEL,
+            RunFailure::LABEL,
+            SymbolFile::LABEL,
+            TrashMark::LABEL,
+            crate::run::CONSOLE_CHANGE,
+        ];
         let visible = labels.iter().filter(|(key, _)| !hidden.contains(&key.as_str()));
         visible.map(|(key, value)| (key.clone(), value.clone())).collect()
     }

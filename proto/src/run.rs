@@ -44,6 +44,14 @@ pub const JOB: &str = "job";
 /// The key of the label that names the test which started a guest.
 pub const TEST: &str = "test";
 
+/// The key of the label of a rerun whose console output a user has yet to accept. Its value is the short id of the original
+/// recording. Removing the label accepts the output.
+pub const CHANGED_FROM: &str = "changed-from";
+
+/// The key of the label that identifies the way in which such a rerun's console differs from the original's. It stays when
+/// the user accepts the output, so that later reruns with the same difference pass.
+pub const CONSOLE_CHANGE: &str = "heddle.console-change";
+
 /// The policy that decides which recordings of a repeated guest are kept. Failed runs are always kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

@@ -116,8 +116,8 @@ pub struct Rerun {
     /// Set a label on the new recordings, which also inherit the labels of the originals (repeatable).
     #[arg(long = "label", value_name = "KEY=VALUE")]
     pub labels: Vec<String>,
-    /// Treat a guest as failed if its console prints this text (repeatable). By default, Heddle looks for Linux
-    /// failure messages such as a kernel panic.
+    /// Treat a guest as failed if its console prints this text (repeatable). Heddle also looks for Linux failure
+    /// messages such as a kernel panic; with this option, only for those that the original run did not print.
     #[arg(long, value_name = "TEXT")]
     pub fail_on: Vec<String>,
     /// Treat a guest as failed if it prints nothing for this long, such as 90s or 10m.
@@ -144,8 +144,7 @@ pub struct Rerun {
     /// harness, the rerun expects the original run's exit code.
     #[arg(long = "success-code", value_name = "CODE")]
     pub success_codes: Vec<u16>,
-    /// Treat a guest as failed if its console output differs from that of the original run. By default, a difference
-    /// is only reported.
+    /// Treat a guest as failed if its console output differs from that of the original run, even in a version banner.
     ///
     /// This is an error if the original recording is unreplayable, was made with --keep-last or has no events, because
     /// its console cannot be compared. The rerun is inconclusive if it does not differ from a run that did not pass.
@@ -154,17 +153,17 @@ pub struct Rerun {
     /// Ignore the console text that matches this regular expression (repeatable). Timestamps, addresses and text that
     /// differs between good runs are always ignored.
     ///
-    /// For example, '^Linux version.*' ignores that whole line. A hexadecimal number counts as an address after a word
+    /// For example, '^seed: .*' ignores that whole line. A hexadecimal number counts as an address after a word
     /// such as at, addr or pc, in a range, or in the kernel's address space, but not in a line that mentions a checksum
     /// or a hash.
     #[arg(long, value_name = "REGEX", value_parser = values::regex)]
     pub ignore: Vec<String>,
     /// Run the guest this many times with different schedules, for example to check the fix for a race.
     ///
-    /// Heddle keeps the failed runs and some passing ones, and does not compare their consoles. If all runs pass, it
-    /// prints the failure rate that they rule out.
+    /// Heddle keeps the failed runs and some passing ones. It compares their consoles only if nothing else defines
+    /// success. If all runs pass, it prints the failure rate that they rule out.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
-    #[arg(conflicts_with_all = ["selector", "fail_on_diff", "ignore"])]
+    #[arg(conflicts_with_all = ["selector", "fail_on_diff"])]
     pub repeat: Option<u32>,
     /// Stop repeating after the first failed run.
     #[arg(long, requires = "repeat")]

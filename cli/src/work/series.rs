@@ -2,7 +2,7 @@
 
 use crate::args::Format;
 use crate::cluster::Cluster;
-use crate::exit::{OK, TIMEOUT};
+use crate::exit::OK;
 use crate::output::{self, counted, plain};
 use crate::process::signals::shutdown_signal;
 use crate::work::verification::{self, Verified};
@@ -117,23 +117,6 @@ pub fn find_cause(command: &str) -> String {
 /// Returns the line with the command that shows where the tasks of a failed run wait.
 pub fn explain_hang(failed: &str) -> String {
     format!("if Linux or an RTOS hung: heddle state {} --tasks", output::quoted(failed))
-}
-
-/// Warns if `without_code` of the `passed` runs of a series ended without an exit code, and returns the exit code for that.
-/// Some guests always end with a reset. If other runs of the same guest have an exit code, though, a reset is suspect.
-pub fn check_endings(passed: usize, without_code: usize) -> u8 {
-    if without_code == 0 {
-        return OK;
-    }
-    let is_mixed = without_code < passed;
-    let verdict =
-        if is_mixed { "the others had one, so the series is inconclusive" } else { "they count as passed" };
-    eprintln!(
-        "heddle: {} ended without an exit code, as a guest does that crashes into a reset; {verdict}; use --until to \
-         name the text that means success",
-        counted(without_code, "run")
-    );
-    if is_mixed { TIMEOUT } else { OK }
 }
 
 /// Returns the option that repeats a run's schedule, to append to a line about the run.

@@ -13,7 +13,9 @@ use heddle_proto::Manifest;
 use heddle_proto::manifest::{Device, HOLD, Image};
 use heddle_proto::qemu::{QemuSpec, is_other_release};
 use heddle_proto::query::SymbolFile;
-use heddle_proto::run::{GuestPlan, JOB, RunFailure, RunOptions, RunOutcome, TEMPLATE, slot_of};
+use heddle_proto::run::{
+    CHANGED_FROM, CONSOLE_CHANGE, GuestPlan, JOB, RunFailure, RunOptions, RunOutcome, TEMPLATE, slot_of,
+};
 use heddle_qemu::adaptation::Adaptation;
 use heddle_qemu::command::{
     CONSOLE_FILE, Disk, HostArgument, Plan, StateSource, has_shared_folders, is_console_on_stdio,
@@ -26,9 +28,6 @@ use std::path::{Path, PathBuf};
 
 /// The maximum outbox size for a recording made by a worker node.
 const OUTBOX_BYTES: u64 = 1 << 30;
-
-/// The label of a rerun that failed because its console output changed. Its value is the id of the original recording.
-pub const CHANGED_FROM: &str = "changed-from";
 
 /// One run of a stored guest, and how it differs from the recorded run.
 pub struct Rerun<'a> {
@@ -75,6 +74,7 @@ impl Rerun<'_> {
         labels.remove(SymbolFile::LABEL);
         labels.remove(TEMPLATE);
         labels.remove(CHANGED_FROM);
+        labels.remove(CONSOLE_CHANGE);
         labels.remove(RunFailure::LABEL);
         labels.remove(RunOutcome::LABEL);
         labels

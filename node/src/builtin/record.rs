@@ -2,7 +2,7 @@
 
 use crate::builtin::execution;
 use crate::builtin::network::{Netdev, Network};
-use crate::control::console::{AbortOnDrop, Console, Cutoff, GuestEnd, Watermarks};
+use crate::control::console::{AbortOnDrop, Console, Cutoff, GuestEnd, PanicWatch, Watermarks};
 use crate::delivery::series::{SealedRecording, Series};
 use crate::delivery::writer::{KeepLength, SeriesWriter};
 use crate::delivery::{DeliveryOptions, OutagePolicy, Recorded, store_empty};
@@ -223,10 +223,12 @@ pub async fn record(
         queue: queue.clone(),
         kick: kick.clone(),
     };
+    let panics = Arc::<Mutex<PanicWatch>>::default();
     let sink = Sink {
         stop: stop.clone(),
         out: series.writer(),
         output: console.output,
+        panics: panics.clone(),
         network: network.as_ref().map(|network| Box::new(network.sender()) as Output),
         watermarks: watermarks.clone(),
     };
@@ -266,7 +268,7 @@ pub async fn record(
         io::Cutoff::Deadlock => Cutoff::Deadlock,
     });
     let was_stopped = cutoff.is_some() || queue.shutdown_requested().is_some();
-    let guest_end = GuestEnd::of_builtin(recording.has_reset, was_stopped);
+    let guest_end = GuestEnd::of_builtin(&recording, was_stopped);
     // Dropping the sink releases its handle to the snapshot queue.
     drop(recording.sink);
     // Free the machine's memory concurrently with sealing, which mostly waits for the store.
@@ -283,6 +285,7 @@ pub async fn record(
         digest: Some(digest),
         exit_code,
         guest_end,
+        has_crashed: guest_end == GuestEnd::Reset && panics.lock().has_panicked,
         cutoff,
         is_truncated: false,
         truncation,
@@ -415,6 +418,7 @@ struct Sink {
     stop: StopRequests,
     out: SeriesWriter,
     output: Output,
+    panics: Arc<Mutex<PanicWatch>>,
     network: Option<Output>,
     watermarks: Watermarks,
 }
@@ -433,6 +437,7 @@ impl RecordSink for Sink {
     }
 
     fn console(&mut self, bytes: &[u8]) {
+        self.panics.lock().printed(bytes);
         (self.output)(bytes);
         // The output may have caused a stop request, as with `--until`. Forward it at once, so that it
         // precedes a cutoff if the guest hangs right after printing.

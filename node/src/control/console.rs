@@ -1,6 +1,8 @@
 //! Connects a running recording to its caller: the guest's console and the progress counters.
 
+use crate::control::input_script::TextCounter;
 use heddle_proto::RecordingId;
+use heddle_replay_engine::io::Recording;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::mpsc;
@@ -45,12 +47,37 @@ pub enum Cutoff {
     Deadlock,
 }
 
+/// Describes a crash into a reset.
+pub const CRASHED: &str = "a kernel panic, a triple fault or a watchdog reset the machine";
+
+/// Notices the message after which Linux may reset the machine.
+#[derive(Debug)]
+pub(crate) struct PanicWatch {
+    message: TextCounter,
+    pub(crate) has_panicked: bool,
+}
+
+impl Default for PanicWatch {
+    fn default() -> PanicWatch {
+        PanicWatch { message: TextCounter::exact("Kernel panic"), has_panicked: false }
+    }
+}
+
+impl PanicWatch {
+    /// Processes output of the guest.
+    pub(crate) fn printed(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.has_panicked = self.message.push(*byte) > 0);
+    }
+}
+
 /// The way in which a guest ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum GuestEnd {
-    /// The guest powered off, or reported an exit code.
+    /// The guest reported an exit code. With code 0, QEMU may only have been powered off.
     #[default]
     Exit,
+    /// The guest powered the machine off, which says nothing about its success.
+    PowerOff,
     /// The guest reset a machine that does not reboot. Some guests always end this way, but so does a crash.
     Reset,
     /// The guest reported a panic to QEMU.
@@ -65,12 +92,18 @@ pub enum GuestEnd {
 
 impl GuestEnd {
     /// Returns the end of a guest of the built-in machine.
-    pub(crate) fn of_builtin(has_reset: bool, was_stopped: bool) -> GuestEnd {
-        match (has_reset, was_stopped) {
-            (true, _) => GuestEnd::Reset,
-            (false, true) => GuestEnd::Stopped,
-            (false, false) => GuestEnd::Exit,
+    pub(crate) fn of_builtin(recording: &Recording, was_stopped: bool) -> GuestEnd {
+        match () {
+            () if recording.has_reset => GuestEnd::Reset,
+            () if was_stopped => GuestEnd::Stopped,
+            () if recording.has_reported_exit => GuestEnd::Exit,
+            () => GuestEnd::PowerOff,
         }
+    }
+
+    /// Returns whether the guest powered off or reported an exit code.
+    pub fn is_exit(self) -> bool {
+        matches!(self, GuestEnd::Exit | GuestEnd::PowerOff)
     }
 
     /// Describes an end that is a failure whatever the exit code is.
@@ -79,7 +112,7 @@ impl GuestEnd {
             GuestEnd::Panic => Some("the guest reported a panic"),
             GuestEnd::Watchdog => Some("the guest's watchdog expired"),
             GuestEnd::Signal => Some("a signal ended QEMU before the guest had ended"),
-            GuestEnd::Exit | GuestEnd::Reset | GuestEnd::Stopped => None,
+            GuestEnd::Exit | GuestEnd::PowerOff | GuestEnd::Reset | GuestEnd::Stopped => None,
         }
     }
 }

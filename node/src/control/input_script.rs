@@ -17,8 +17,8 @@ const CUE_BYTES_MAX: usize = 40;
 const CUE_TIMEOUT_FACTOR: u64 = 4;
 /// The lower bound of that wait, in instructions.
 const CUE_TIMEOUT_MIN: u64 = 50_000_000;
-/// The amount of console output whose icounts are kept, and which a rerun compares.
-pub const COMPARED_BYTES_MAX: usize = 4 << 20;
+/// The amount of console output whose icounts are kept.
+pub const TIMED_BYTES_MAX: usize = 4 << 20;
 
 /// Returns whether a byte is part of a rerun's cues.
 fn is_significant(byte: u8) -> bool {
@@ -107,7 +107,7 @@ pub struct Script {
     last_input_icount: u64,
     last_output_icount: u64,
     has_missed_cue: bool,
-    /// The icounts of the first [`COMPARED_BYTES_MAX`] bytes of output.
+    /// The icounts of the first [`TIMED_BYTES_MAX`] bytes of output.
     output_icounts: Vec<u64>,
 }
 
@@ -181,7 +181,7 @@ impl Script {
 impl InputScript for Script {
     fn printed(&mut self, icount: u64, byte: u8) {
         self.last_output_icount = icount;
-        if self.output_icounts.len() < COMPARED_BYTES_MAX {
+        if self.output_icounts.len() < TIMED_BYTES_MAX {
             self.output_icounts.push(icount);
         }
         let count = self.counter.push(byte);

@@ -75,6 +75,9 @@ pub struct Recorded {
     pub exit_code: u16,
     /// The way in which the guest ended.
     pub guest_end: GuestEnd,
+    /// Whether a kernel panic, a triple fault or a watchdog reset the machine, at the end or earlier. Only a few guests do
+    /// that on purpose.
+    pub has_crashed: bool,
     /// The reason why the recorder ended the guest, if it did. The exit code is then 1.
     pub cutoff: Option<Cutoff>,
     /// Whether the emulator did not end cleanly, so that the recording was sealed as truncated.

@@ -3,15 +3,15 @@
 //! A difference counts only if good runs do not show it. To find out, the guest runs again with its original files.
 //! Those control runs are needed only if there is a difference, and their recordings are deleted.
 
-use super::console_diff::Reference;
+use super::console_diff::{Difference, Reference};
 use super::growth;
 use super::masks::Masks;
 use super::original::{Original, replay_console};
 use super::run::{FinishedRun, Runner};
-use super::transcript::Transcript;
+use super::transcript::{COMPARED_BYTES_MAX, End, Transcript};
 use crate::backend::Recording;
-use crate::control::input_script::COMPARED_BYTES_MAX;
 use anyhow::{Result, bail};
+use heddle_proto::Hash;
 use heddle_proto::run::{ConsoleComparison, JOB, RunDetails, slot_of, slots};
 
 /// The maximum number of control runs.
@@ -19,30 +19,36 @@ const CONTROL_RUNS_MAX: usize = 3;
 /// A rerun is reported as slower if it needs more than this many times the instructions of every good run.
 const SLOWDOWN_MAX: f64 = 1.25;
 
-/// Compares the console output and the instruction count of `run` with those of the original run.
+/// Compares the console output and the instruction count of `run` with those of the original run. Returns the
+/// fingerprint of the difference in the output, if there is one.
 pub async fn compare(
     runner: &Runner<'_>,
     original: &Original,
     masks: &Masks,
     run: &FinishedRun,
     details: &mut RunDetails,
-) -> Result<()> {
+) -> Result<Option<Hash>> {
     if let Some(reason) = &original.missing_console {
         details.console_comparison = Some(ConsoleComparison::NotCompared { reason: reason.clone() });
-        return Ok(());
+        return Ok(None);
     }
     let is_stopped = runner.options.stop_at.is_some();
-    let is_too_long = original.transcript.console.len() >= COMPARED_BYTES_MAX;
-    if is_too_long {
-        details
-            .notes
-            .push(format!("only the first {} MiB of the console were compared", COMPARED_BYTES_MAX >> 20));
-    }
     let has_passed = run.supervised.failure.is_none();
-    let is_open_ended = (is_stopped && has_passed) || is_too_long;
-    let mut reference = Reference::new(masks.lines(&original.transcript.console), is_open_ended);
     let transcript = read_transcript(runner, original, run).await?;
-    let lines = masks.lines(&transcript.console);
+    // A guest may report its result on any port. Only on the console is it known where a stopped run ends.
+    let has_other_ports = |run: &Transcript| run.all_output().len() > run.console.len();
+    let is_logged =
+        |run: &Transcript| run.final_state.is_some() && run.all_output().len() >= run.console.len();
+    let compares_ports = original.transcript.end == End::ByGuest
+        && runner.options.until.is_none()
+        && (has_other_ports(&original.transcript)
+            || (is_logged(&original.transcript) && has_other_ports(&transcript)));
+    let output = |run: &Transcript| if compares_ports { run.all_output() } else { run.console.clone() };
+    let (expected, printed) = (output(&original.transcript), output(&transcript));
+    let is_too_long = expected.len().max(printed.len()) >= COMPARED_BYTES_MAX;
+    let is_open_ended = (is_stopped && has_passed) || expected.len().min(printed.len()) >= COMPARED_BYTES_MAX;
+    let mut reference = Reference::new(masks.lines(&expected), is_open_ended);
+    let lines = masks.lines(&printed);
     let has_new_files = has_new_files(runner);
     if !has_new_files && !runner.plan.guest.with.is_empty() {
         let mut note = "the files of --with are identical to the recorded ones".to_string();
@@ -52,19 +58,21 @@ pub async fn compare(
         details.notes.push(note);
     }
     let has_changes = has_new_files || runner.against.is_some();
-    if lines.is_empty() && !transcript.console.trim_ascii().is_empty() {
+    if lines.is_empty() && !printed.trim_ascii().is_empty() {
         details.notes.push("all of the console output is masked or ignored, so nothing was compared".into());
     }
     // The length of a run that is stopped from outside says nothing about its speed.
-    let is_timed = has_changes && has_passed && !is_stopped;
+    let is_timed = has_changes && has_passed && !is_stopped && !runner.plan.guest.is_repeated;
     let slowdown = |good: u64| {
         let ratio = transcript.busy_instructions() as f64 / good.max(1) as f64;
         (is_timed && ratio > SLOWDOWN_MAX).then_some(ratio)
     };
     let mut slowest_good = original.transcript.busy_instructions();
     let mut changed = reference.compare(&lines);
-    // The original files would only run into the same hang again.
-    let can_control = has_passed && (!original.expectation.is_unfinished || runner.options.until.is_some());
+    // The original files would only run into the same hang again. In a series, they could fail with the same schedule.
+    let can_control = has_passed
+        && !runner.plan.guest.is_repeated
+        && (!original.expectation.is_unfinished || runner.options.until.is_some());
     for _ in 0..CONTROL_RUNS_MAX {
         if !can_control || (changed.is_none() && slowdown(slowest_good).is_none()) {
             break;
@@ -76,7 +84,7 @@ pub async fn compare(
                 break;
             }
         };
-        let varies = reference.add_good_run(&masks.lines(&good.console));
+        let varies = reference.add_good_run(&masks.lines(&output(&good)));
         slowest_good = slowest_good.max(good.busy_instructions());
         changed = reference.compare(&lines);
         if !varies && good.busy_instructions() == original.transcript.busy_instructions() {
@@ -90,13 +98,17 @@ pub async fn compare(
             Err(error) => details.notes.push(format!("cannot tell which functions grew: {error:#}")),
         }
     }
-    details.console_comparison = Some(match changed {
-        None if original.transcript.console.is_empty() && lines.is_empty() => ConsoleComparison::Empty,
+    let fingerprint = changed.as_ref().map(|difference| difference.fingerprint);
+    details.console_comparison = Some(match changed.map(|Difference { lines, .. }| lines) {
+        None if is_too_long => ConsoleComparison::NotCompared {
+            reason: format!("it is longer than {} MiB", COMPARED_BYTES_MAX >> 20),
+        },
+        None if expected.is_empty() && lines.is_empty() => ConsoleComparison::Empty,
         None => ConsoleComparison::Same,
         Some(lines) if has_changes || !has_passed => ConsoleComparison::Changed(lines),
         Some(lines) => ConsoleComparison::Varies(lines),
     });
-    Ok(())
+    Ok(fingerprint)
 }
 
 /// Runs the guest with its original files, and returns the transcript if that run passes.

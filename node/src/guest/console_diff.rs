@@ -5,6 +5,7 @@
 //! masked, and the checksum is still compared.
 
 use super::masks::Line;
+use heddle_proto::Hash;
 use heddle_proto::run::ChangedLines;
 use similar::{Algorithm, DiffTag};
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
@@ -22,6 +23,13 @@ const DIFF_TIMEOUT: Duration = Duration::from_secs(5);
 type Varying = BTreeSet<usize>;
 /// Adjacent lines that differ: their indexes in the original, and in the other run.
 type Hunk = (Range<usize>, Range<usize>);
+
+/// The way in which a run's console differs from those of the good runs.
+pub struct Difference {
+    pub lines: ChangedLines,
+    /// A hash of all changed lines, without the text that is masked or varies.
+    pub fingerprint: Hash,
+}
 
 /// The console of the original run, with the ways in which good runs differ from it.
 pub struct Reference {
@@ -95,11 +103,11 @@ impl Reference {
     }
 
     /// Returns the changed lines of a run, or `None` if the run is like the good runs.
-    pub fn compare(&self, run: &[Line]) -> Option<ChangedLines> {
+    pub fn compare(&self, run: &[Line]) -> Option<Difference> {
         let hunks = self.hunks(run);
         // A removed line and an added line cancel each other if they differ only in varying tokens. Unless the order
         // varies, they must also be in the same hunk.
-        let group = |hunk: usize| if self.has_varying_order { 0 } else { hunk };
+        let group = |hunk: usize, line: &Line| (!self.has_varying_order && !line.may_move).then_some(hunk);
         let none = Varying::new();
         let mut patterns = HashMap::<usize, BTreeSet<&Varying>>::new();
         let mut removed: HashMap<_, VecDeque<usize>> = HashMap::new();
@@ -108,7 +116,7 @@ impl Reference {
                 let line = &self.lines[old];
                 let varying = self.varying.get(&old).unwrap_or(&none);
                 patterns.entry(line.tokens.len()).or_default().insert(varying);
-                removed.entry((group(hunk), without(line, varying))).or_default().push_back(old);
+                removed.entry((group(hunk, line), without(line, varying))).or_default().push_back(old);
             }
         }
         let mut cancelled = HashSet::new();
@@ -117,28 +125,40 @@ impl Reference {
             for new in lines.clone() {
                 let mut patterns = patterns.get(&run[new].tokens.len()).into_iter().flatten();
                 let partner = |varying: &&Varying| {
-                    removed.get_mut(&(group(hunk), without(&run[new], varying)))?.pop_front()
+                    removed.get_mut(&(group(hunk, &run[new]), without(&run[new], varying)))?.pop_front()
                 };
                 match patterns.find_map(partner) {
                     Some(old) => drop(cancelled.insert(old)),
-                    None if self.extra.contains(&shape(&run[new])) => {}
+                    None if run[new].is_incidental || self.extra.contains(&shape(&run[new])) => {}
                     None => drop(added.insert(new)),
                 }
             }
         }
         let mut changed = ChangedLines { added: added.len(), ..ChangedLines::default() };
-        for (old, new) in hunks {
-            let old: Vec<usize> =
-                old.filter(|old| !cancelled.contains(old) && !self.optional.contains(old)).collect();
+        let mut words = vec![];
+        for (mut old, new) in hunks.into_iter().map(|(old, new)| (Vec::from_iter(old), new)) {
+            old.retain(|old| {
+                !cancelled.contains(old) && !self.optional.contains(old) && !self.lines[*old].is_incidental
+            });
+            let new = Vec::from_iter(new.filter(|new| added.contains(new)));
             changed.removed += old.len();
+            words.extend(old.iter().map(|old| format!("- {old}")));
+            // A line that replaces another varies in the same tokens.
+            let varying = |at: usize| {
+                let replaced = old.get(at).filter(|old| shape(&self.lines[**old]) == shape(&run[new[at]]));
+                replaced.and_then(|old| self.varying.get(old)).unwrap_or(&none)
+            };
+            let new_words =
+                |(at, new): (usize, &usize)| format!("+ {}", without(&run[*new], varying(at)).join(" "));
+            words.extend(new.iter().enumerate().map(new_words));
             // Show both sides of a long hunk.
             let old = old.into_iter().take(REPORTED_LINES / 2).map(|old| ('-', &self.lines[old]));
-            let new =
-                new.filter(|new| added.contains(new)).take(REPORTED_LINES / 2).map(|new| ('+', &run[new]));
+            let new = new.into_iter().take(REPORTED_LINES / 2).map(|new| ('+', &run[new]));
             let lines = old.chain(new).take(REPORTED_LINES - changed.first.len());
             changed.first.extend(lines.map(|(sign, line)| format!("{sign} {:.REPORTED_CHARS$}", line.text)));
         }
-        (changed.removed + changed.added > 0).then_some(changed)
+        (!words.is_empty())
+            .then(|| Difference { lines: changed, fingerprint: Hash::of(words.join("\n").as_bytes()) })
     }
 
     fn hunks(&self, run: &[Line]) -> Vec<Hunk> {
@@ -196,14 +216,19 @@ mod tests {
     use super::*;
     use crate::guest::masks::Masks;
 
-    /// Compares consoles whose lines are separated by `|`.
+    /// Splits a console whose lines are separated by `|`.
+    fn lines(text: &str) -> Vec<Line> {
+        let mut masks = Masks::default();
+        masks.ignores_banners = true;
+        masks.lines(text.replace('|', "\n").as_bytes())
+    }
+
     fn changed(original: &str, good: &[&str], run: &str, is_open_ended: bool) -> Vec<String> {
-        let lines = |text: &str| Masks::default().lines(text.replace('|', "\n").as_bytes());
         let mut reference = Reference::new(lines(original), is_open_ended);
         for good in good {
             reference.add_good_run(&lines(good));
         }
-        reference.compare(&lines(run)).map_or(vec![], |changed| changed.first)
+        reference.compare(&lines(run)).map_or(vec![], |changed| changed.lines.first)
     }
 
     const NONE: [&str; 0] = [];
@@ -246,6 +271,50 @@ mod tests {
         let good = ["y|z|x|w|late irq 5"];
         assert_eq!(changed("x|y|z|once|w", &good, "late irq 9|w|x|y|z", false), NONE);
         assert_eq!(changed("x|y|z|once|w", &good, "w|x|z|oops", false), ["- y", "+ oops"]);
+    }
+
+    #[test]
+    fn kernel_update_changes_only_results_and_the_output_of_programs() {
+        let boot = |version: &str, messages: &str, rest: &str| {
+            format!(
+                "[ 0.000] Linux version {version} #1|{messages}|[ 1.000] Run /init as init process|{rest}"
+            )
+        };
+        let old = boot(
+            "6.1.0-1",
+            "[ 0.100] Memory: 7K|[ 0.200] vda: 8 blocks|[ 0.300] self-test passed",
+            "crc 1|[ 2.000] m: sum 1",
+        );
+        for (messages, rest, expected) in [
+            (
+                "[ 0.100] Memory: 9K|[ 0.150] new|[ 0.300] self-test passed",
+                "[ 1.100] m: sum 1|crc 1|[ 1.200] vda: 8 blocks",
+                0,
+            ),
+            (
+                "[ 0.300] self-test passed|Linux version 6.1.0-2 #1|crc 2|TAP version 13",
+                "crc 1|[ 2.000] m: sum 1",
+                2,
+            ),
+            ("[ 0.300] self-test failed", "crc 1|[ 2.000] m: sum 1", 2),
+            ("[ 0.300] self-test passed|[ 0.400] WARNING: CPU: 0", "crc 1|[ 2.000] m: sum 1", 1),
+            ("[ 0.300] self-test passed", "crc 2|[ 2.000] m: sum 1", 2),
+            ("[ 0.300] self-test passed", "crc 1|[ 2.000] m: sum 2", 2),
+        ] {
+            let found = changed(&old, &[], &boot("6.1.0-2", messages, rest), false);
+            assert_eq!(found.len(), expected, "{found:?}");
+        }
+    }
+
+    #[test]
+    fn fingerprint_tells_changes_apart_but_ignores_what_varies() {
+        let mut reference = Reference::new(lines("t=17 crc 1|a|b"), false);
+        reference.add_good_run(&lines("t=18 crc 1|a|b"));
+        let fingerprint = |run| reference.compare(&lines(run)).unwrap().fingerprint;
+        assert_eq!(fingerprint("t=19 crc 2|a|b"), fingerprint("t=20 crc 2|a|b"));
+        for other in ["t=19 crc 3|a|b", "t=19 crc 2|a", "t=19 crc 2|a|b|FAIL"] {
+            assert_ne!(fingerprint("t=19 crc 2|a|b"), fingerprint(other), "{other}");
+        }
     }
 
     #[test]

@@ -4,19 +4,20 @@
 //! needs one of these as evidence:
 //!
 //! - The guest printed the text of `--until`.
-//! - The guest powered off or exited, with a code that means success.
-//! - The guest repeated the last line of a good run that had no exit code.
+//! - The guest exited with a code that means success.
+//! - The guest powered off, or repeated the last line of a run that had no exit code, and its console is that of a good run.
 
 use super::judge::Failure;
 use super::last_line::{is_repeated, last_line, split_at_cue};
 use super::masks::Masks;
-use crate::control::console::GuestEnd;
+use crate::control::console::{CRASHED, GuestEnd};
 use heddle_proto::run::{FailureKind, RunFailure, RunOptions};
 use std::time::Duration;
 
 /// A guest that was silent for this long had finished printing, and was not merely stopped between two lines.
 const FINISHED_SILENCE: Duration = Duration::from_millis(500);
 const USE_UNTIL: &str = "use --until to name the text that means success";
+const DEFINE_SUCCESS: &str = "use --until, --fail-on or --success-code to say what success is";
 /// Explains the requests that a rerun's guest was refused.
 pub const NO_HOST_ACCESS: &str = "the guest asked for a host file or command by semihosting, which Heddle refuses on a \
     node (EPERM)";
@@ -26,6 +27,10 @@ pub const NO_HOST_ACCESS: &str = "the guest asked for a host file or command by 
 pub struct Expectation {
     /// The reason why the original run did not pass, if one is known.
     pub failure: Option<RunFailure>,
+    /// The reason why the original's console is not known to be good, although no failure is known either.
+    pub doubt: Option<String>,
+    /// Whether the original guest ended with an exit code other than 0, so that 0 is a result too.
+    pub uses_exit_codes: bool,
     /// The last line of a good run, if that run had no exit code.
     pub last_line: Option<String>,
     /// The time for which that run printed nothing more.
@@ -49,6 +54,10 @@ pub struct RerunEnd<'a> {
     pub failure: Option<&'a Failure>,
     /// The way in which the guest ended.
     pub end: GuestEnd,
+    /// Whether the guest reported an exit code, and did not merely power off.
+    pub has_own_code: bool,
+    /// Whether the guest has crashed into a reset.
+    pub has_crashed: bool,
     /// The console output.
     pub console: &'a [u8],
     /// Whether the guest was refused a host file or command.
@@ -60,7 +69,24 @@ pub struct RerunEnd<'a> {
 pub enum Evidence {
     UntilText,
     ExitCode,
+    PowerOff,
     LastLine,
+}
+
+impl Evidence {
+    /// Returns whether a failed guest could show this evidence too, so that its console must be that of a good run.
+    pub fn needs_console(self, options: &RunOptions) -> bool {
+        match self {
+            Evidence::UntilText | Evidence::ExitCode => false,
+            Evidence::PowerOff => options.fail_on.is_empty() && !options.defines_success(),
+            Evidence::LastLine => true,
+        }
+    }
+
+    /// Returns the options with which the user can make the console irrelevant.
+    pub fn advice(self) -> &'static str {
+        if self == Evidence::LastLine { USE_UNTIL } else { DEFINE_SUCCESS }
+    }
 }
 
 impl Expectation {
@@ -76,14 +102,15 @@ impl Expectation {
 
     /// Returns whether the exit code of a rerun with these options says nothing about its success.
     pub fn distrusts_exit_code(&self, options: &RunOptions) -> bool {
-        let has_criteria =
-            !options.success_codes.is_empty() || !options.fail_on.is_empty() || options.until.is_some();
+        let has_criteria = options.defines_success() || !options.fail_on.is_empty();
         !has_criteria && self.failure.as_ref().is_some_and(|failure| failure.has_unreliable_exit_code)
     }
 
     fn find_evidence(&self, run: RerunEnd<'_>, masks: &Masks) -> Result<Evidence, Failure> {
         let options = run.options;
-        let is_code_unknown = run.end == GuestEnd::Exit && self.distrusts_exit_code(options);
+        let by_exit =
+            if run.has_own_code || self.uses_exit_codes { Evidence::ExitCode } else { Evidence::PowerOff };
+        let is_code_unknown = run.end.is_exit() && self.distrusts_exit_code(options);
         match run.failure {
             // A good guest that waits for its harness would reach the limit too.
             Some(failure)
@@ -99,13 +126,16 @@ impl Expectation {
             None if options.until.is_some() => return Ok(Evidence::UntilText),
             None => {}
         }
+        let fails_anyway = run.end == GuestEnd::Reset && self.has_exited;
+        if run.has_crashed && !run.has_own_code && !fails_anyway && !options.defines_success() {
+            return Err(Failure::inconclusive(format!("{CRASHED}; {USE_UNTIL}")));
+        }
         if is_code_unknown {
-            let advice = "use --until, --fail-on or --success-code to say what success is";
-            return Err(self.missing("the guest's exit code is not known to mean success", advice));
+            return Err(self.missing("the guest's exit code is not known to mean success", DEFINE_SUCCESS));
         }
         let Some(expected) = &self.last_line else {
             return match run.end {
-                GuestEnd::Exit => Ok(Evidence::ExitCode),
+                GuestEnd::Exit | GuestEnd::PowerOff => Ok(by_exit),
                 GuestEnd::Reset if self.has_exited => Err(Failure {
                     kind: FailureKind::ExitCode,
                     reason: "the guest reset the machine, but the original guest powered off or exited"
@@ -116,8 +146,8 @@ impl Expectation {
         };
         let at_cue =
             options.stop_at.as_ref().and_then(|cue| split_at_cue(run.console, cue, expected.ends_with('\n')));
-        if at_cue.is_none() && run.end == GuestEnd::Exit && !self.is_from_harness {
-            return Ok(Evidence::ExitCode);
+        if at_cue.is_none() && run.end.is_exit() && !self.is_from_harness {
+            return Ok(by_exit);
         }
         if masks.lines(expected.as_bytes()).is_empty() {
             return Err(Failure::inconclusive(format!(

@@ -1,6 +1,6 @@
 //! Decides when a run must end and whether it passed. This module does no I/O, and reads no clock.
 
-use crate::control::console::{Cutoff, GuestEnd};
+use crate::control::console::{CRASHED, Cutoff, GuestEnd};
 use crate::control::input_script::TextCounter;
 use heddle_proto::report::{Conclusion, Judgement};
 use heddle_proto::run::{Cue, FAILURES, FailureKind, RunOptions};
@@ -36,6 +36,11 @@ impl Failure {
         }
     }
 
+    /// Returns the same failure with another kind.
+    pub fn with_kind(self, kind: FailureKind) -> Failure {
+        Failure { kind, ..self }
+    }
+
     /// Returns whether this is the result of [`Failure::inconclusive`].
     pub fn is_inconclusive(&self) -> bool {
         Judgement::from_error(&self.reason, false).is_some()
@@ -56,6 +61,20 @@ pub struct Conditions {
     /// The least time for which a rerun continues after its stop cue, so that it cannot fail unseen where the original
     /// run was still being watched.
     pub watch_after_cue: Duration,
+    /// The resets that make the run inconclusive, unless its options define success.
+    pub doubted_resets: DoubtedResets,
+}
+
+/// The resets after which a run is inconclusive.
+#[derive(Clone, Copy, Debug, Default)]
+pub enum DoubtedResets {
+    /// Those that follow a sign of a crash. After any other, the run ends without an outcome.
+    #[default]
+    Crashes,
+    /// All, because the run must either pass or not.
+    All,
+    /// None, because the original of a rerun tells what a reset means.
+    None,
 }
 
 impl Conditions {
@@ -65,7 +84,7 @@ impl Conditions {
         if options.fail_on.is_empty() {
             options.fail_on = FAILURES.map(Into::into).to_vec();
         }
-        Conditions { options, ..Conditions::default() }
+        Conditions { options, doubted_resets: DoubtedResets::All, ..Conditions::default() }
     }
 }
 
@@ -78,6 +97,8 @@ pub struct Ending {
     pub icount: u64,
     /// The way in which the guest ended.
     pub guest_end: GuestEnd,
+    /// Whether the guest has crashed into a reset.
+    pub has_crashed: bool,
     /// The reason why the emulator itself ended the guest, if it did.
     pub cutoff: Option<Cutoff>,
 }
@@ -242,6 +263,11 @@ impl Judge {
             None if options.stop_at.is_some() && !has_arrived && !has_printed_more => {
                 (FailureKind::MissingText, "the guest ended".into())
             }
+            None if (ending.has_crashed || ending.guest_end == GuestEnd::Reset)
+                && !options.defines_success() =>
+            {
+                return self.doubt_reset(ending);
+            }
             None => {
                 let text = options.until.as_ref().filter(|text| !text.is_empty())?;
                 let reason = format!("the guest ended without printing {text:?}");
@@ -249,6 +275,25 @@ impl Judge {
             }
         };
         Some(Failure { kind, reason: self.with_missing_text(kind, reason) })
+    }
+
+    /// Returns whether the guest ended in a way that shows neither success nor failure.
+    pub fn lacks_result(&self, end: GuestEnd) -> bool {
+        !self.has_printed_until
+            && (end == GuestEnd::Stopped
+                || (end == GuestEnd::Reset && !self.conditions.options.defines_success()))
+    }
+
+    fn doubt_reset(&self, ending: &Ending) -> Option<Failure> {
+        let reason = match self.conditions.doubted_resets {
+            DoubtedResets::None => return None,
+            _ if ending.has_crashed => CRASHED,
+            DoubtedResets::All => "the guest reset the machine, as it might after a crash",
+            DoubtedResets::Crashes => return None,
+        };
+        let advice =
+            "use --until to name the text that means success, or --success-code 0 if such a reset does";
+        Some(Failure::inconclusive(format!("{reason}; {advice}")).with_kind(FailureKind::Reset))
     }
 
     fn fail(&mut self, kind: FailureKind, reason: String) {
@@ -352,6 +397,27 @@ mod tests {
         let mut judge = judge(until("PASSED"));
         judge.printed(b"BUG PASSED", 1);
         assert_eq!(kind(&judge, 0, None), Some(FailureKind::Message));
+    }
+
+    #[test]
+    fn reset_passes_only_if_the_user_says_so() {
+        let accepts = RunOptions { success_codes: vec![0], ..RunOptions::default() };
+        for (conditions, guest_end, has_crashed, expected) in [
+            (Conditions::default(), GuestEnd::Reset, false, "no outcome"),
+            (Conditions::default(), GuestEnd::Reset, true, "inconclusive"),
+            (Conditions::default(), GuestEnd::PowerOff, true, "inconclusive"),
+            (Conditions::unattended(RunOptions::default()), GuestEnd::Reset, false, "inconclusive"),
+            (Conditions::unattended(accepts), GuestEnd::Reset, true, "passed"),
+        ] {
+            let judge = Judge::new(conditions);
+            let result = match judge.conclude(&Ending { guest_end, has_crashed, ..Ending::default() }) {
+                Some(failure) if failure.is_inconclusive() => "inconclusive",
+                Some(_) => "failed",
+                None if judge.lacks_result(guest_end) => "no outcome",
+                None => "passed",
+            };
+            assert_eq!(result, expected, "{guest_end:?}");
+        }
     }
 
     #[test]

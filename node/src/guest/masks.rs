@@ -1,10 +1,12 @@
-//! Splits console output into lines, and masks the text that a comparison ignores: timestamps, addresses, and the
-//! matches of `--ignore`.
+//! Splits console output into lines, and masks the text that a comparison ignores: timestamps, addresses,
+//! [banners], and the matches of `--ignore`.
 //!
 //! A number is masked only if its form or its context shows that it is a time or an address. Any other number, such as
 //! a checksum or a count, is compared.
 
-use regex_lite::Regex;
+mod banners;
+
+use regex_lite::{Captures, Regex};
 use std::sync::LazyLock;
 
 /// Replaces masked text.
@@ -59,12 +61,18 @@ pub struct Line {
     pub text: String,
     /// The words and punctuation of the masked text.
     pub tokens: Vec<String>,
+    /// Whether the line may appear anywhere, because a kernel prints it beside the output of its programs.
+    pub may_move: bool,
+    /// Whether it does not matter if the line appears or disappears.
+    pub is_incidental: bool,
 }
 
 /// The built-in masks and those of the user.
 #[derive(Clone, Debug, Default)]
 pub struct Masks {
     ignored: Vec<Regex>,
+    /// Whether to ignore the text that changes with every release of a program.
+    pub ignores_banners: bool,
 }
 
 impl Masks {
@@ -73,16 +81,18 @@ impl Masks {
         let compile = |pattern: &String| {
             Regex::new(pattern).map_err(|reason| InvalidPattern { pattern: pattern.clone(), reason })
         };
-        Ok(Masks { ignored: patterns.iter().map(compile).collect::<Result<_, _>>()? })
+        Ok(Masks { ignored: patterns.iter().map(compile).collect::<Result<_, _>>()?, ignores_banners: false })
     }
 
     /// Splits console output into masked lines. Omits the lines that are blank or completely ignored.
     pub fn lines(&self, console: &[u8]) -> Vec<Line> {
         let lines = console.split(|byte| matches!(byte, b'\r' | b'\n')).filter(|line| !line.is_empty());
+        let mut lines = Vec::from_iter(lines.map(|line| self.line(line)));
+        if self.ignores_banners {
+            banners::mark_kernel_messages(&mut lines);
+        }
+        lines.retain(|line| line.tokens.iter().any(|token| token != MASK));
         lines
-            .map(|line| self.line(line))
-            .filter(|line| line.tokens.iter().any(|token| token != MASK))
-            .collect()
     }
 
     fn line(&self, bytes: &[u8]) -> Line {
@@ -93,18 +103,31 @@ impl Masks {
             }
             text.extend(chunk.invalid().escape_ascii().map(char::from));
         }
+        if self.ignores_banners {
+            text = banners::without_handover(&text);
+        }
         let mut masked = text.clone();
         for pattern in &self.ignored {
             masked = pattern.replace_all(&masked, "").into_owned();
         }
         if masked.bytes().any(|byte| byte.is_ascii_digit()) {
             masked = TIMESTAMPS.replace_all(&masked, MASK).into_owned();
+            if self.ignores_banners {
+                masked = banners::mask_versions(masked);
+            }
             if !CHECKSUMS.is_match(&masked) {
-                masked = ADDRESSES.replace_all(&masked, format!("${{keep}}{MASK}")).into_owned();
+                masked = ADDRESSES.replace_all(&masked, mask_address).into_owned();
             }
         }
-        Line { text, tokens: tokens(&masked) }
+        Line { text, tokens: tokens(&masked), may_move: false, is_incidental: false }
     }
+}
+
+/// Returns the replacement for a match of [`ADDRESSES`]. A null pointer stays, because it is a result.
+fn mask_address(found: &Captures<'_>) -> String {
+    let keep = found.name("keep").map_or("", |keep| keep.as_str());
+    let is_null = found[0][keep.len()..].chars().all(|c| "0xX".contains(c));
+    if is_null { found[0].into() } else { format!("{keep}{MASK}") }
 }
 
 /// Splits text into words and single punctuation marks. Drops the spaces, because the padding of a column depends on
@@ -156,6 +179,7 @@ mod tests {
     fn compares_every_other_number() {
         for (a, b) in [
             ("crc 1234", "crc 9999"),
+            ("buffer at 0x80001000", "buffer at 0x00000000"),
             ("crc 0x80001000", "crc 0x80002400"),
             ("result 0x80001000", "result 0x80002400"),
             ("checksum at 0xdeadbeef", "checksum at 0xdeadbee0"),
@@ -167,6 +191,39 @@ mod tests {
             ("[    0.1000] 3 passed", "[    0.1000] 2 passed"),
             ("\x01", "\x02"),
         ] {
+            assert!(!is_same(&Masks::default(), a, b), "{a}");
+        }
+    }
+
+    #[test]
+    fn masks_versions_but_no_results() {
+        let masks = Masks { ignores_banners: true, ..Masks::default() };
+        for (a, b, is_masked) in [
+            (
+                "Linux version 6.1.0-1 (a@b) (gcc 12.2) #1 SMP",
+                "Linux version 6.2.0 (c@d) (clang 15) #7",
+                true,
+            ),
+            (
+                "Linux box 6.1.0-1-amd64 #1 SMP Debian 6.1.7-1 x86_64",
+                "Linux box 6.2.0 #2 SMP PREEMPT x86_64",
+                true,
+            ),
+            ("kernel: 6.1.0-18-cloud-amd64", "kernel: 6.1.0-19-cloud-amd64", true),
+            ("U-Boot 2023.01+dfsg-2", "U-Boot 2024.04-rc1", true),
+            ("Booting from ROM..\x1bcstart", "Booting from ROM...\nstart", true),
+            ("OpenSBI v1.1", "OpenSBI v1.5.1", true),
+            ("*** Booting Zephyr OS build v3.5.0 ***", "*** Booting Zephyr OS build 9f1c2ab34e ***", true),
+            ("myos version 7 (0a1b2c3d) build #4", "myos version 8 (deadbee7) build #5", true),
+            ("fw v1.2: PASS", "fw v1.3: FAIL", false),
+            ("TLS v1.2...ok", "TLS v1.2...wrong", false),
+            ("case 3.1.4-PASS", "case 3.1.4-FAIL", false),
+            ("v1.2: 3 passed", "v1.3: 2 passed", false),
+            ("v1.2 crc 0a1b2c3d", "v1.3 crc 0a1b2c3e", false),
+            ("inet 10.0.2.15", "inet 10.0.3.15", false),
+            ("took 1.5", "took 1.7", false),
+        ] {
+            assert_eq!(is_same(&masks, a, b), is_masked, "{a}");
             assert!(!is_same(&Masks::default(), a, b), "{a}");
         }
     }

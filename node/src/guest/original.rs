@@ -1,14 +1,16 @@
 //! Derives a rerun's input and end conditions from the original recording.
 
 use super::evidence::Expectation;
-use super::judge::Conditions;
+use super::judge::{Conditions, DoubtedResets};
 use super::last_line::{last_line, split_at_cue};
 use super::transcript::{End, Transcript};
 use crate::backend::{Recording, shows_serial_file};
-use crate::control::input_script::{COMPARED_BYTES_MAX, Script};
+use crate::control::input_script::Script;
 use crate::control::{Control, Replayed};
 use anyhow::{Result, bail};
-use heddle_proto::run::{Cue, EXEC, FAILURES, JOB, RunFailure, RunOptions, SERIES};
+use heddle_proto::run::{
+    CHANGED_FROM, CONSOLE_CHANGE, Cue, EXEC, FAILURES, JOB, RunFailure, RunOptions, RunOutcome, SERIES,
+};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::RecordingState;
 use heddle_qemu::command::is_console_on_stdio;
@@ -82,8 +84,7 @@ impl Original {
             }
             None => {}
         }
-        let is_whole =
-            recording.row.state != RecordingState::Cut && transcript.console.len() < COMPARED_BYTES_MAX;
+        let is_whole = recording.row.state != RecordingState::Cut && transcript.is_timed();
         let (last_line, final_silence) = match &failure {
             Some(failure) => {
                 (failure.expected_line.clone(), Duration::from_millis(failure.expected_silence_ms))
@@ -93,12 +94,23 @@ impl Original {
                 transcript.final_silence(),
             ),
         };
+        let has_label = |label| manifest.labels.contains_key(label);
+        let is_judged = transcript.end == End::ByGuest
+            || [RunOutcome::LABEL, EXEC, CONSOLE_CHANGE].into_iter().any(has_label);
         let expectation = Expectation {
+            doubt: match manifest.labels.get(CHANGED_FROM) {
+                Some(good) => {
+                    Some(format!("the original is itself a rerun of {good} whose output was not accepted"))
+                }
+                None if is_judged => None,
+                None => Some("the original run has no result, so it may have hung or crashed".into()),
+            },
+            uses_exit_codes: transcript.has_nonzero_code,
             last_line,
             final_silence,
             has_exited: transcript.end == End::ByGuest,
             is_unfinished: was_stopped_from_outside && failure.is_some(),
-            is_from_harness: manifest.labels.contains_key(EXEC),
+            is_from_harness: has_label(EXEC),
             has_used_host: transcript.has_used_host,
             failure,
         };
@@ -110,7 +122,8 @@ impl Original {
         let factor = if self.expectation.is_unfinished { UNFINISHED_BUDGET_FACTOR } else { BUDGET_FACTOR };
         let budget = self.transcript.instructions.saturating_mul(factor).max(BUDGET_MIN);
         options.max_instructions.get_or_insert(budget);
-        if options.fail_on.is_empty() {
+        let has_own_messages = !options.fail_on.is_empty();
+        if !has_own_messages {
             // A run that was meant to end at a panic, as a kernel without a root file system does, has not failed.
             let last_line = self.transcript.console.rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
             let last_line = String::from_utf8_lossy(last_line);
@@ -123,17 +136,29 @@ impl Original {
             options.fail_on =
                 FAILURES.into_iter().filter(|message| !is_expected(message)).map(Into::into).collect();
         }
+        // A user's own messages add to those of Linux, except for any that a good run prints.
+        let console = String::from_utf8_lossy(&self.transcript.console);
+        let is_routine = |message: &&str| self.expectation.failure.is_none() && console.contains(message);
+        let added = FAILURES.into_iter().filter(|message| has_own_messages && !is_routine(message));
+        options.fail_on.extend(added.map(String::from));
         let has_time_limit = options.stall_seconds.or(options.timeout_seconds).is_some();
         let idle_timeout = (!has_time_limit).then(|| IDLE_TIMEOUT_MIN + 2 * self.transcript.duration);
         let original_lines = self.transcript.console.iter().filter(|byte| **byte == b'\n').count();
         // The margin keeps a guest that prints at long intervals from reaching its next line.
         let watch_after_cue = self.expectation.final_silence.mul_f64(0.9).min(WATCH_MAX);
-        Conditions { options, idle_timeout, original_lines, watch_after_cue }
+        Conditions {
+            options,
+            idle_timeout,
+            original_lines,
+            watch_after_cue,
+            doubted_resets: DoubtedResets::None,
+        }
     }
 
     /// Returns the script that repeats the original input.
     pub fn script(&self) -> Script {
         let Transcript { inputs, console, icounts, .. } = &self.transcript;
+        let console = &console[..icounts.len()];
         match self.is_qemu {
             true => Script::recorded(&self.transcript.input_lines(), console, icounts),
             false => Script::recorded(inputs, console, icounts),

@@ -2,8 +2,9 @@
 //! on a worker node both use it, so they end and fail in the same way.
 
 use super::judge::{Conditions, Ending, Failure, Judge};
-use crate::control::console::{AbortOnDrop, Console, GuestEnd, Watermarks};
-use crate::control::input_script::{COMPARED_BYTES_MAX, Script, SharedScript};
+use super::transcript::COMPARED_BYTES_MAX;
+use crate::control::console::{AbortOnDrop, Console, Watermarks};
+use crate::control::input_script::{Script, SharedScript};
 use crate::delivery::Recorded;
 use heddle_replay_engine::io::InputScript;
 use parking_lot::Mutex;
@@ -46,12 +47,11 @@ impl Typing {
 pub struct Supervised {
     /// The reason why the run failed, or `None` if it passed.
     pub failure: Option<Failure>,
-    /// Whether the run has passed although the guest neither printed the text of `--until` nor gave an exit code. A guest
-    /// that crashes into a reset ends that way too.
-    pub lacks_exit_code: bool,
-    /// The start of the console output.
+    /// Whether the run has neither failed nor passed, because a reset or the monitor's `quit` ended it.
+    pub lacks_result: bool,
+    /// The console output, up to [`COMPARED_BYTES_MAX`].
     pub console: Vec<u8>,
-    /// The icount of each byte of `console`, if the emulator ran a script. Otherwise the list is empty.
+    /// The icounts of the first bytes of `console`, if the emulator ran a script. Otherwise the list is empty.
     pub output_icounts: Vec<u64>,
     /// The end of the console output.
     pub console_tail: String,
@@ -120,18 +120,19 @@ impl Supervisor {
             exit_code: recorded.exit_code,
             icount: recorded.end.icount,
             guest_end: recorded.guest_end,
+            has_crashed: recorded.has_crashed,
             cutoff: recorded.cutoff.clone(),
         };
         let tail = &state.tail[state.tail.len().saturating_sub(TAIL_BYTES)..];
         let exact = state.typing.as_ref().filter(|typing| typing.is_exact);
         let failure = state.judge.conclude(&ending);
-        let has_result = failure.is_some() || state.judge.stop_for_text().is_some();
+        let lacks_result = failure.is_none() && state.judge.lacks_result(recorded.guest_end);
         Supervised {
             output_icounts: exact
                 .map(|typing| typing.script.lock().take_output_icounts())
                 .unwrap_or_default(),
             failure,
-            lacks_exit_code: !has_result && recorded.guest_end != GuestEnd::Exit,
+            lacks_result,
             console_tail: String::from_utf8_lossy(tail).into_owned(),
             console: std::mem::take(&mut state.head),
         }

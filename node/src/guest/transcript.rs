@@ -1,8 +1,10 @@
 //! Summarizes a recorded run: its console output, its input and how it ended.
 
-use crate::control::input_script::{COMPARED_BYTES_MAX, cue_at_end_of};
+use crate::control::input_script::{TIMED_BYTES_MAX, cue_at_end_of};
 use crate::qemu::record::TrapLoopDetector;
+use crate::qemu::replay::CONSOLE_BYTES_MAX;
 use anyhow::{Context, Result};
+use heddle_proto::event::output::{Destination, Output, Write};
 use heddle_proto::qemu::SHUTDOWN_CAUSES;
 use heddle_proto::run::Cue;
 use heddle_proto::{AsyncEvent, Body, ClockKind, Event, QemuEvent, RecordingId, Role};
@@ -11,6 +13,9 @@ use heddle_store::StoreClient;
 use heddle_store::log::LogReader;
 use std::collections::BTreeSet;
 use std::time::Duration;
+
+/// The amount of console output at which a rerun can no longer be compared, because a replay returns no more.
+pub const COMPARED_BYTES_MAX: usize = CONSOLE_BYTES_MAX as usize;
 
 /// Inputs to QEMU that are fewer instructions apart than this belong to the same line.
 const SAME_LINE_INSTRUCTIONS: u64 = 10_000_000;
@@ -35,9 +40,9 @@ pub enum End {
 /// The facts about a run that a rerun needs.
 #[derive(Clone, Debug, Default)]
 pub struct Transcript {
-    /// The start of the console output.
+    /// The console output, up to [`COMPARED_BYTES_MAX`].
     pub console: Vec<u8>,
-    /// The icount of each byte of `console`.
+    /// The icount of each byte of `console`, up to [`TIMED_BYTES_MAX`].
     pub icounts: Vec<u64>,
     /// Each console input, with its icount.
     pub inputs: Vec<(u64, Vec<u8>)>,
@@ -55,6 +60,10 @@ pub struct Transcript {
     pub stop_code: Option<u16>,
     /// The exit code of a guest of the built-in machine.
     pub exit_code: Option<u16>,
+    /// Whether the guest ended with an exit code other than 0, on either emulator.
+    pub has_nonzero_code: bool,
+    /// QEMU's dump of the final registers, or `None` if the log has no records of output.
+    pub final_state: Option<String>,
     /// Whether the guest printed by semihosting.
     pub has_printed_to_host: bool,
     /// Whether the guest got a host file or ran a command by semihosting.
@@ -63,6 +72,8 @@ pub struct Transcript {
     pub was_refused: bool,
     /// Points in real time, each with the last icount at which the clock was read before the next point.
     times: Vec<(Duration, u64)>,
+    /// The output of each port and stream in a log of QEMU, in the order of their first use.
+    ports: Vec<((Destination, u8), Vec<u8>)>,
     has_quit: bool,
     trap_loop: TrapLoopDetector,
 }
@@ -82,6 +93,12 @@ impl Transcript {
         self.instructions = event.icount;
         if self.trap_loop.push(&event) {
             self.end = End::Failed;
+        }
+        match Output::from_event(&event.body) {
+            Some(Output::Write(write)) => self.add_port_output(write),
+            Some(Output::FinalState(text)) => self.final_state = Some(String::from_utf8_lossy(text).into()),
+            Some(Output::Exit(code)) => self.has_nonzero_code = code != 0,
+            _ => {}
         }
         match HostCall::from_event(&event.body) {
             Some(HostCall::Print(bytes)) => {
@@ -115,7 +132,9 @@ impl Transcript {
                 }
             }
             Body::Shutdown { code } if event.role == Role::Vcpu => {
-                (self.end, self.exit_code) = (End::ByGuest, Some(code))
+                self.end = End::ByGuest;
+                self.exit_code = Some(code);
+                self.has_nonzero_code = code != 0;
             }
             Body::Shutdown { code: 1 } => self.end = End::Failed,
             Body::Shutdown { code } => self.stop_code = Some(code),
@@ -133,8 +152,44 @@ impl Transcript {
     }
 
     fn add_output(&mut self, icount: u64, bytes: usize) {
-        let count = (COMPARED_BYTES_MAX - self.icounts.len()).min(bytes);
+        let count = (TIMED_BYTES_MAX - self.icounts.len()).min(bytes);
         self.icounts.extend(std::iter::repeat_n(icount, count));
+    }
+
+    fn add_port_output(&mut self, write: Write<'_>) {
+        let is_full = self.ports.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() >= COMPARED_BYTES_MAX;
+        if is_full || !matches!(write.destination, Destination::Port | Destination::HostStream) {
+            return;
+        }
+        let port = (write.destination, write.descriptor);
+        let (_, bytes) = match self.ports.iter().position(|(known, _)| *known == port) {
+            Some(at) => &mut self.ports[at],
+            None => self.ports.push_mut((port, vec![])),
+        };
+        bytes.extend_from_slice(write.bytes);
+        if let Some((length, hash)) = write.whole {
+            bytes.extend(format!("\n(a write of {length} bytes, with the hash {hash:x})\n").bytes());
+        }
+    }
+
+    /// Returns the output of all ports, one after another, if the log has it. The console is only one of them.
+    pub fn all_output(&self) -> Vec<u8> {
+        Vec::from_iter(self.ports.iter().map(|(_, bytes)| &bytes[..])).join(&b'\n')
+    }
+
+    /// Returns whether the guest's last instruction can have been a semihosting request to exit. Before QEMU 8.2, only the
+    /// request's number tells that from the use of RISC-V's test finisher.
+    pub fn may_end_with_exit_request(&self) -> bool {
+        let mut words = self.final_state.as_deref().unwrap_or_default().split_whitespace();
+        let mut requests =
+            std::iter::from_fn(|| words.find(|word| *word == "x10/a0").and_then(|_| words.next())).peekable();
+        requests.peek().is_none()
+            || requests.any(|number| matches!(u64::from_str_radix(number, 16), Ok(0x18 | 0x20)))
+    }
+
+    /// Returns whether the icount of every byte of the console is known.
+    pub fn is_timed(&self) -> bool {
+        self.console.len() < TIMED_BYTES_MAX
     }
 
     /// Adds the console output. If `icounts` is empty, the icounts come from the log, as they do for QEMU.
@@ -143,7 +198,7 @@ impl Transcript {
         if !icounts.is_empty() {
             self.icounts = icounts;
         }
-        self.icounts.resize(console.len(), self.icounts.last().copied().unwrap_or(0));
+        self.icounts.resize(console.len().min(TIMED_BYTES_MAX), self.icounts.last().copied().unwrap_or(0));
         self.console = console;
     }
 
@@ -156,7 +211,8 @@ impl Transcript {
         {
             self.console.truncate(start + text.len());
             self.icounts.truncate(start + text.len());
-            self.instructions = self.icounts[start + text.len() - 1];
+            self.instructions =
+                self.icounts.get(start + text.len() - 1).copied().unwrap_or(self.instructions);
         }
     }
 
@@ -184,7 +240,7 @@ impl Transcript {
 
     /// Returns the point at which the run ended, counted from its start.
     pub fn end_cue(&self) -> Cue {
-        if self.console.len() >= COMPARED_BYTES_MAX {
+        if !self.is_timed() {
             return Cue { offset: self.instructions, ..Cue::default() };
         }
         let (cue, last) = cue_at_end_of(&self.console);

@@ -208,6 +208,7 @@ pub async fn record(
         truncation,
         is_pending,
         guest_end: done.guest_end,
+        has_crashed: done.has_crashed,
         cutoff: done.cutoff,
         snapshots: done.snapshots,
         qemu_cpu_seconds: done.cpu_seconds,

@@ -25,6 +25,10 @@ pub enum FailureKind {
     Stuck,
     /// The console output of a rerun differs from that of the original run.
     ConsoleChanged,
+    /// The run is inconclusive, because the guest reset the machine.
+    Reset,
+    /// The rerun is inconclusive, because only its console could show success, and no user has accepted that output.
+    Unaccepted,
     /// A user or the cluster stopped the run.
     Interrupted,
     /// A reason that a newer release reported.
@@ -70,6 +74,9 @@ pub struct RunDetails {
     ///
     /// See [`Recorded::failure`].
     pub failure_kind: Option<FailureKind>,
+    /// Whether the run has no outcome, because a reset ended it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_result: bool,
     /// The seed with which `--chaos` repeats this run's schedule.
     pub chaos_seed: Option<u64>,
     /// A fingerprint of the execution. Two runs with different fingerprints executed differently.

@@ -95,6 +95,11 @@ impl RunOptions {
         }
     }
 
+    /// Returns whether the user has named the text or the exit codes that mean success.
+    pub fn defines_success(&self) -> bool {
+        self.until.is_some() || !self.success_codes.is_empty()
+    }
+
     /// Returns whether a guest that exits with `code` has succeeded.
     pub fn is_success(&self, code: u16) -> bool {
         match self.success_codes[..] {

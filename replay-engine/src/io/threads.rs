@@ -236,6 +236,8 @@ pub struct Recording {
     pub exit_code: u16,
     /// Whether the guest ended by requesting a reset.
     pub has_reset: bool,
+    /// Whether the guest reported its exit code, and did not merely power off.
+    pub has_reported_exit: bool,
     /// The reason why the recorder ended the guest, if it did.
     pub cutoff: Option<Cutoff>,
     /// The number of instructions that ran as native code.
@@ -276,9 +278,20 @@ pub fn record(
     let sink = state.sink.take().ok_or("the recording has no output sink")?;
     let native_instructions = state.emulator.machine().native_instructions();
     let has_reset = state.emulator.machine().wants_reset();
+    let has_reported_exit = state.emulator.machine().has_reported_exit();
     drop(state);
     let machine = StoppedMachine { _machine: shared };
-    Ok(Recording { position, digest, exit_code, has_reset, cutoff, native_instructions, sink, machine })
+    Ok(Recording {
+        position,
+        digest,
+        exit_code,
+        has_reset,
+        has_reported_exit,
+        cutoff,
+        native_instructions,
+        sink,
+        machine,
+    })
 }
 
 /// Joins both threads, even if the first one panicked.

@@ -75,7 +75,9 @@ impl Guest {
     }
 
     fn recorder(&self, name: &str, options: &str) -> Command {
-        self.command(&format!("record qemu --name {name} --timeout 60 -- {QEMU} -kernel k.elf {options}"))
+        self.command(&format!(
+            "record qemu --name {name} --timeout 60 --success-code 0 -- {QEMU} -kernel k.elf {options}"
+        ))
     }
 
     fn start(&self, name: &str, options: &str) -> Child {

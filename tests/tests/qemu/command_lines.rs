@@ -113,7 +113,7 @@ fn typical_command_line_records_with_warnings() {
     let out = String::from_utf8_lossy(&ended.stdout);
     let err = String::from_utf8_lossy(&ended.stderr);
     assert!(ended.status.success() && out.contains(DONE), "{out} {err}");
-    for option in ["-smp 2:", "-cpu host:", "-enable-kvm:", "-display gtk:", "-snapshot:"] {
+    for option in ["-cpu host:", "-enable-kvm:", "-display gtk:", "-snapshot:"] {
         assert!(err.contains(option), "no warning about {option} in {err}");
     }
     guests.run("replay line --timeout 60").expect(0);
@@ -162,7 +162,9 @@ fn recording_starts_from_a_saved_state() {
         format!("{X86} -M pc -m 64 -no-reboot -display none -kernel k.elf -drive file=d.qcow2,if=virtio");
     guests.save(&line);
     for (name, begin) in [("saved", "-loadvm booted"), ("sent", "-incoming file:state")] {
-        let line = format!("record qemu --name {name} -- {line} -serial stdio -icount shift=5 {begin}");
+        let line = format!(
+            "record qemu --name {name} --success-code 0 -- {line} -serial stdio -icount shift=5 {begin}"
+        );
         let mut command = guests.heddle.command();
         let output =
             run(command.current_dir(guests.dir.path()).args(line.split_whitespace()), b"x").expect(0);
@@ -398,8 +400,8 @@ fn unsupported_guests_are_rejected_before_recording() {
         let error = guests.run(&line).expect(1).err;
         assert!(error.contains(&format!("cannot use {option} because QEMU cannot save")), "{error}");
     }
-    let output = guests.run("record qemu -- qemu-system-aarch64 -M raspi3b").expect(1);
-    assert!(output.err.contains("several CPUs"), "{}", output.err);
+    let output = guests.run("record qemu -- qemu-system-aarch64 -M raspi3b -smp 12").expect(2);
+    assert!(output.err.contains("at most 8 CPUs"), "{}", output.err);
     assert_eq!(guests.run("get recordings -o name").out.trim(), "");
 }
 

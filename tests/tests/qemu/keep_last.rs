@@ -54,7 +54,7 @@ async fn only_the_tail_is_kept_and_replays() {
     let refused = heddle.heddle(&["state", "soak", "--at", "5M"]).expect(2);
     assert!(refused.err.contains("before the beginning"), "{}", refused.err);
     // A rerun starts at power-on.
-    heddle.heddle(&["rerun", "soak", "--max-instructions", "1000G"]).expect(0);
+    heddle.heddle(&["rerun", "soak", "--success-code", "0", "--max-instructions", "1000G"]).expect(0);
     // A guest that exits within the limit is kept in full.
     let output = heddle.heddle(&["record", "builtin", "--keep-last", "1h", "-o", "json"]).expect(0).json();
     assert_eq!(output["begins_at"], 0);

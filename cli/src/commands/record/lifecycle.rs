@@ -54,6 +54,8 @@ pub struct RunEnd {
     pub failure: Option<(FailureKind, String)>,
     /// Whether SIGTERM or SIGHUP stopped the run, as a timeout does.
     pub was_terminated: bool,
+    /// Whether the run has neither failed nor passed, because a reset or the monitor's `quit` ended it.
+    pub lacks_result: bool,
 }
 
 impl RunEnd {
@@ -80,11 +82,12 @@ impl RunEnd {
             Some((FailureKind::Interrupted, _)) => {
                 self.was_terminated.then_some("a signal ended `heddle record`")
             }
+            Some((FailureKind::Reset, _)) => None,
             Some((_, reason)) if original_code.is_none() => Some(reason.as_str()),
             _ => None,
         };
         let outcome = match kind {
-            None => Some(RunOutcome::Passed),
+            None => (!self.lacks_result).then_some(RunOutcome::Passed),
             Some(_) => failure.map(|_| RunOutcome::Failed),
         };
         // A node takes every code of `isa-debug-exit` for a failure.
@@ -96,7 +99,7 @@ impl RunEnd {
     fn exit_code(&self) -> u8 {
         match self.failure {
             None => OK,
-            Some((FailureKind::Limit, _)) => TIMEOUT,
+            Some((FailureKind::Limit | FailureKind::Reset, _)) => TIMEOUT,
             Some(_) => from_guest_code(self.guest_code).max(UNEXPECTED),
         }
     }

@@ -7,7 +7,7 @@ use crate::catalog::recordings::parse_labels;
 use crate::catalog::run_ending;
 use crate::catalog::symbols::read_symbol_files;
 use crate::cluster::Cluster;
-use crate::exit::UNEXPECTED;
+use crate::exit::{INTERRUPTED, OK, UNEXPECTED};
 use crate::output::{self, counted};
 use crate::terminal::{Terminal, read_piped_input};
 use crate::work::verification;
@@ -19,7 +19,7 @@ use heddle_node::delivery::Recorded;
 use heddle_node::files::symbol_files;
 use heddle_node::guest::{Conditions, Supervised, Supervisor, Typing};
 use heddle_proto::RecordingId;
-use heddle_proto::run::{RunOptions, RunOutcome};
+use heddle_proto::run::{FailureKind, RunOptions, RunOutcome};
 use heddle_replay_engine::io::RecordControls;
 use heddle_store::StoreClient;
 use serde::Serialize;
@@ -207,17 +207,17 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
     let (recorded, verification) =
         lifecycle::verify_during(cluster, recording, follows.then(|| opened(&watermarks))).await;
     let was_terminated = terminal.was_terminated();
-    terminal.close().await;
-    let (recorded, Supervised { failure, lacks_exit_code, .. }) = recorded?;
+    let is_printed = terminal.close().await;
+    let (recorded, Supervised { failure, lacks_result, .. }) = recorded?;
     qemu::report_disk_writes(&recorded.disk_writes, !common.quiet && !output::is_machine_readable(format));
     let failure = failure.map(|failure| (failure.kind, failure.reason));
-    let outcome = RunEnd { guest_code: recorded.exit_code, failure, was_terminated };
+    let outcome = RunEnd { guest_code: recorded.exit_code, failure, was_terminated, lacks_result };
 
     let qemu = if let Record::Qemu(command) = &run.guest { Some(command) } else { None };
     let is_kept = qemu.is_none_or(|command| command.keep_if == "always")
         || outcome.failure.is_some()
         || recorded.is_truncated
-        || lacks_exit_code;
+        || lacks_result;
     let extra = LocalKeys {
         begins_at: recorded.from.icount,
         qemu: qemu.map(|_| QemuKeys {
@@ -238,7 +238,7 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
         cluster.store.delete_as(recorded.id, &recorded.token).await?;
     } else if !recorded.is_truncated {
         outcome.store(&cluster.store, &run.guest, recorded.id, &run.options).await;
-    } else if outcome.failure.is_some() {
+    } else if outcome.failure.as_ref().is_some_and(|(kind, _)| *kind != FailureKind::Reset) {
         run_ending::store_end(&cluster.store, recorded.id, Some(RunOutcome::Failed), None).await;
     }
     let mut line = format!(
@@ -255,12 +255,13 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
         line += "; deleted, because the guest passed (--keep-if fail)";
     } else if recorded.is_truncated {
         line += "; QEMU did not exit cleanly, so the recording is truncated (state `cut`)";
-    } else if lacks_exit_code {
+    } else if lacks_result {
         let end = if recorded.guest_end == GuestEnd::Reset { "reset the machine" } else { "was stopped" };
-        line += &format!("; the guest {end}, and gave no exit code");
+        line += &format!("; the guest {end} and gave no exit code, so the run has no outcome");
     }
     let closing = Closing { verifies: common.verify && is_kept, is_quiet: common.quiet };
     let code = summary.finish(cluster, &line, outcome, &run.options, closing, format).await?;
+    let code = if code == OK && !is_printed { INTERRUPTED } else { code };
     Ok(if recorded.disk_writes.failures.is_empty() { code } else { code.max(UNEXPECTED) })
 }
 

@@ -4,8 +4,9 @@ use super::lifecycle::{self, Closing, RunEnd, Summary};
 use crate::args::{Format, Record, Scheduling};
 use crate::catalog::symbols::read_symbol_files;
 use crate::cluster::{Cluster, user_work};
-use crate::exit::{UNEXPECTED, coded};
+use crate::exit::{INTERRUPTED, OK, UNEXPECTED, coded};
 use crate::output;
+use crate::process::signals::shutdown_signal;
 use crate::terminal::{Terminal, read_piped_input};
 use crate::work::batch::{self, WaitOptions};
 use anyhow::Result;
@@ -96,9 +97,13 @@ async fn run_interactive(
     let (job, _) =
         lifecycle::verify_during(cluster, finishing, common.verify.then(|| opened(cluster, job))).await;
     // The guest's last output may still be in flight.
-    let _drained = tokio::time::timeout(Duration::from_secs(5), forwarding).await;
+    let received = tokio::select! {
+        forwarded = forwarding, if job.is_ok() => forwarded.unwrap_or(UNEXPECTED),
+        () = shutdown_signal(), if job.is_ok() => INTERRUPTED,
+        else => OK,
+    };
     let was_terminated = terminal.was_terminated();
-    terminal.close().await;
+    let console_code = if terminal.close().await { received } else { INTERRUPTED };
     let run = job?.tasks.iter().find_map(|task| serde_json::from_slice(&task.verdict).ok());
     let Some(TaskResult::Recorded(mut run)) = run else {
         return Err(coded(UNEXPECTED, format!("{id} ended without making a recording")));
@@ -107,9 +112,10 @@ async fn run_interactive(
     if details.is_none() {
         eprintln!("heddle: {}", batch::runs::OLD_NODE);
     }
+    let lacks_result = details.as_ref().is_some_and(|details| details.lacks_result);
     let kind = details.and_then(|details| details.failure_kind).unwrap_or(FailureKind::ExitCode);
     let failure = run.failure.map(|reason| (kind, reason));
-    let outcome = RunEnd { guest_code: run.exit_code, failure, was_terminated };
+    let outcome = RunEnd { guest_code: run.exit_code, failure, was_terminated, lacks_result };
     outcome.store(&cluster.store, guest, run.recording, options).await;
     let seconds = started.elapsed().as_secs_f64();
     let line = format!(
@@ -130,7 +136,8 @@ async fn run_interactive(
         extra: ClusterKeys { batch: id },
     };
     let closing = Closing { verifies: common.verify, is_quiet: common.quiet };
-    summary.finish(cluster, &line, outcome, options, closing, format).await
+    let code = summary.finish(cluster, &line, outcome, options, closing, format).await?;
+    Ok(if code == OK { console_code } else { code })
 }
 
 /// Returns the id of the recording that a job makes, as soon as that recording is open.
@@ -148,14 +155,12 @@ async fn opened(cluster: &Cluster, job: String) -> RecordingId {
 }
 
 /// Forwards input and output between this terminal and the console of the job's guest, through the
-/// coordinator.
-async fn forward_console(mut coordinator: Connection, job: String, console: Console) {
+/// coordinator. Returns the exit code for a run that has passed.
+async fn forward_console(mut coordinator: Connection, job: String, console: Console) -> u8 {
     let Console { mut input, mut output, mut stop } = console;
     let (sender, typed) = mpsc::channel(16);
     let first = v1::ConsoleRequest { job, ..Default::default() };
-    if sender.send(first).await.is_err() {
-        return;
-    }
+    sender.try_send(first).expect("the channel is empty and open");
     let sending = tokio::spawn(async move {
         loop {
             let request = tokio::select! {
@@ -168,14 +173,19 @@ async fn forward_console(mut coordinator: Connection, job: String, console: Cons
             }
         }
     });
-    match coordinator.console(ReceiverStream::new(typed)).await {
-        Ok(replies) => {
-            let mut replies = replies.into_inner();
-            while let Ok(Some(reply)) = replies.message().await {
-                output(&reply.printed);
-            }
+    let printing = async {
+        let mut replies = coordinator.console(ReceiverStream::new(typed)).await?.into_inner();
+        while let Some(reply) = replies.message().await? {
+            output(&reply.printed);
         }
-        Err(status) => eprintln!("heddle: cannot connect to the guest's console: {}", status.message()),
-    }
+        Ok::<(), tonic::Status>(())
+    };
+    let printed = printing.await;
     sending.abort();
+    let Err(status) = printed else { return OK };
+    eprintln!(
+        "heddle: cannot read the guest's console: {}; `heddle replay --console` shows all of its output",
+        status.message()
+    );
+    UNEXPECTED
 }

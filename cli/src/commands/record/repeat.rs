@@ -7,7 +7,7 @@ use super::local::LocalRun;
 use crate::args::{Format, Record};
 use crate::catalog::run_ending;
 use crate::cluster::Cluster;
-use crate::exit::{DIVERGED, INTERRUPTED, OK, UNEXPECTED, coded};
+use crate::exit::{DIVERGED, INTERRUPTED, OK, TIMEOUT, UNEXPECTED, coded};
 use crate::output::progress::Progress;
 use crate::output::{self, counted, links, plain};
 use crate::process::signals::shutdown_signal;
@@ -39,6 +39,8 @@ struct Finished {
 struct Summary {
     runs: u32,
     failed: u32,
+    /// The number of runs that have neither passed nor failed.
+    inconclusive: u32,
     failures: Vec<Failure>,
     /// The names of the recordings that were kept.
     kept: Vec<String>,
@@ -73,9 +75,8 @@ struct Series {
     first: LocalRun,
     keep: Keep,
     summary: Summary,
-    passing_kept: u32,
-    /// The number of passing runs that ended without an exit code.
-    without_code: u32,
+    /// The names of the passing runs that were kept.
+    passed: Vec<String>,
     fingerprints: HashSet<String>,
     to_verify: Vec<(String, RecordingId)>,
 }
@@ -90,8 +91,7 @@ pub async fn run(cluster: &Cluster, mut first: LocalRun, count: u32, format: For
         keep: Keep::from_name(&repeat.keep).unwrap_or_default(),
         summary: Summary { chaos_seed: first.options.chaos_seed, ..Summary::default() },
         first,
-        passing_kept: 0,
-        without_code: 0,
+        passed: vec![],
         fingerprints: HashSet::new(),
         to_verify: vec![],
     };
@@ -139,18 +139,15 @@ pub async fn run(cluster: &Cluster, mut first: LocalRun, count: u32, format: For
     if repeat.until_fail && series.summary.failed > 0 && !is_interrupted {
         is_interrupted = series.add_good_runs(&input, &mut interrupt).await?;
     }
-    let Series { mut summary, fingerprints, to_verify, without_code, .. } = series;
+    let Series { mut summary, fingerprints, to_verify, passed, .. } = series;
     summary.seconds = started.elapsed().as_secs_f64();
     summary.distinct_executions = fingerprints.len();
     if !is_interrupted {
         summary.verifications = series::verify(cluster, to_verify, format).await;
     }
-    let has_passed = |name: &&String| summary.failures.iter().all(|failure| failure.recording != **name);
-    let passed = Vec::from_iter(summary.kept.iter().filter(has_passed).cloned());
     let bad = summary.failures.iter().find(|failure| failure.id.is_some());
     summary.next = bad.map(|bad| series::cause_command(&passed, &bad.recording));
     print(&summary, format)?;
-    let endings_code = series::check_endings((summary.runs - summary.failed) as usize, without_code as usize);
     Ok(match summary.failed {
         1.. => DIVERGED,
         0 if is_interrupted => INTERRUPTED,
@@ -159,7 +156,7 @@ pub async fn run(cluster: &Cluster, mut first: LocalRun, count: u32, format: For
             .iter()
             .map(RunVerification::exit_code)
             .find(|code| *code != OK)
-            .unwrap_or(endings_code),
+            .unwrap_or(if summary.inconclusive > 0 { TIMEOUT } else { OK }),
     })
 }
 
@@ -204,10 +201,10 @@ impl Series {
         input: &[u8],
         interrupt: &mut (impl Future<Output = ()> + Unpin),
     ) -> Result<bool> {
-        while self.passing_kept < 2 && self.keep != Keep::FirstGood && self.first.options.chaos_seed.is_some()
+        while self.passed.len() < 2 && self.keep != Keep::FirstGood && self.first.options.chaos_seed.is_some()
         {
             let name =
-                format!("{}-good-{}", self.first.name.as_deref().unwrap_or("run"), self.passing_kept + 1);
+                format!("{}-good-{}", self.first.name.as_deref().unwrap_or("run"), self.passed.len() + 1);
             let mut run = LocalRun { name: Some(name.clone()), ..self.nth(self.summary.runs) };
             run.options.chaos_seed = None;
             let (stop, stopped) = mpsc::unbounded_channel();
@@ -220,7 +217,7 @@ impl Series {
                 }
             };
             let Ok(Finished { recorded, supervised, .. }) = finished else { return Ok(is_interrupted) };
-            if supervised.failure.is_some() || is_interrupted {
+            if supervised.failure.is_some() || supervised.lacks_result || is_interrupted {
                 run.store
                     .delete(recorded.id)
                     .await
@@ -235,7 +232,7 @@ impl Series {
     async fn keep_passing(&mut self, run: &LocalRun, name: String, id: RecordingId) {
         run.attach_symbols(id).await;
         run_ending::store_end(&run.store, id, Some(RunOutcome::Passed), None).await;
-        self.passing_kept += 1;
+        self.passed.push(name.clone());
         self.to_verify.extend(run.guest.common().verify.then(|| (name.clone(), id)));
         self.summary.kept.push(name);
     }
@@ -255,6 +252,26 @@ impl Series {
             Ok(Finished { recorded, supervised, fingerprint }) => {
                 let context = || format!("cannot delete the unneeded run {name}");
                 let delete = async || run.store.delete(recorded.id).await.with_context(context);
+                let doubt = match &supervised.failure {
+                    Some(failure) => failure.is_inconclusive().then_some(failure.reason.as_str()),
+                    None => supervised
+                        .lacks_result
+                        .then_some("inconclusive: the guest was stopped without a result"),
+                };
+                if let Some(reason) = doubt {
+                    eprintln!(
+                        "{}: {}{}",
+                        plain(&name),
+                        plain(reason),
+                        series::seed_suffix(run.options.chaos_seed)
+                    );
+                    run.attach_symbols(recorded.id).await;
+                    self.fingerprints.extend(fingerprint);
+                    self.summary.runs += 1;
+                    self.summary.inconclusive += 1;
+                    self.summary.kept.push(name);
+                    return Ok(());
+                }
                 if let Some(failure) = &supervised.failure {
                     let was_stopped = is_interrupted && failure.kind == FailureKind::Interrupted;
                     let outcome = (!was_stopped).then_some(RunOutcome::Failed);
@@ -278,10 +295,7 @@ impl Series {
                 self.fingerprints.extend(fingerprint);
                 let Some(failure) = failure else {
                     self.summary.runs += 1;
-                    self.without_code += u32::from(supervised.lacks_exit_code);
-                    let is_suspect = supervised.lacks_exit_code
-                        && self.without_code < self.summary.runs - self.summary.failed;
-                    if !is_suspect && !self.keep.keeps_passing_run(self.summary.failed, self.passing_kept) {
+                    if !self.keep.keeps_passing_run(self.summary.failed, self.passed.len() as u32) {
                         return delete().await;
                     }
                     self.keep_passing(run, name, recorded.id).await;
@@ -313,8 +327,12 @@ fn print(summary: &Summary, format: Format) -> Result<()> {
         Format::Name => failures.iter().try_for_each(|failure| output::line(plain(&failure.recording))),
         Format::Table | Format::Wide => {
             let percent = f64::from(*failed) / f64::from((*runs).max(1)) * 100.0;
+            let inconclusive = match summary.inconclusive {
+                0 => String::new(),
+                count => format!("{count} inconclusive, "),
+            };
             output::line(format!(
-                "{failed} of {} failed ({percent:.2} %), {seconds:.1} s",
+                "{failed} of {} failed ({percent:.2} %), {inconclusive}{seconds:.1} s",
                 counted(runs, "run")
             ))?;
             output::line(series::variety(*runs as usize, summary.distinct_executions, summary.chaos_seed))?;

@@ -446,7 +446,11 @@ impl FinishedJob {
                 judgement::replay_outcome(divergence, self.judgement.as_ref(), &next)
             }
             (Ok(JobOutput::Ran(run)), _) if self.judgement.is_some() => {
-                CaseOutcome::Error(run.recorded.failure.clone().unwrap_or_default())
+                let text = run.text("").unwrap_or_default();
+                let rest = text.lines().skip(1).map(|line| format!("\n{line}"));
+                CaseOutcome::Error(
+                    run.recorded.failure.clone().unwrap_or_default() + &String::from_iter(rest),
+                )
             }
             (Ok(JobOutput::Ran(run)), _) if run.recorded.failure.is_some() => {
                 let details =

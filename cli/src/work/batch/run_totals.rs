@@ -6,7 +6,6 @@ use crate::args::Format;
 use crate::cluster::Cluster;
 use crate::exit::{INCOMPATIBLE, OK};
 use crate::work::series::{self, RunVerification};
-use heddle_node::guest::NO_EXIT_CODE;
 use heddle_proto::run::{ConsoleComparison, RunDetails, RunPlan};
 use heddle_proto::v1;
 use heddle_proto::wire::JobKind;
@@ -74,8 +73,6 @@ impl RunTotals {
                     rate * 100.0
                 );
             }
-            let without_code = details.iter().filter(|run| run.notes.iter().any(|note| note == NO_EXIT_CODE));
-            totals.code = series::check_endings(passed, without_code.count());
             let kept = runs.iter().map(|run| &run.recorded).filter(|run| run.is_kept);
             let unverified = kept.filter(|run| verifies_all || run.failure.is_some());
             let unverified = unverified.map(|run| (run.name.clone(), run.recording)).collect();

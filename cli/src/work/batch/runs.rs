@@ -4,7 +4,7 @@ use crate::exit::{INCOMPATIBLE, coded};
 use crate::output::{counted, plain};
 use crate::work::series;
 use anyhow::Result;
-use heddle_node::guest::{NO_EXIT_CODE, candidate_note};
+use heddle_node::guest::candidate_note;
 use heddle_proto::report::Judgement;
 use heddle_proto::run::{ChangedLines, ConsoleComparison, FailureKind, Recorded, RunDetails};
 use serde::Serialize;
@@ -79,7 +79,7 @@ impl RunResult {
         lines.extend(details.slowdown.map(|ratio| {
             format!("executed {ratio:.2} times as many instructions as before, apart from waits for input")
         }));
-        lines.extend(details.notes.iter().filter(|note| *note != NO_EXIT_CODE).map(|note| plain(note)));
+        lines.extend(details.notes.iter().map(|note| plain(note)));
         let lines: Vec<String> = lines.iter().map(|line| format!("{name}: {line}")).collect();
         (!lines.is_empty()).then(|| lines.join("\n"))
     }
@@ -92,16 +92,16 @@ impl RunResult {
             (Some(reason), _) if matches!(kind, Some(FailureKind::Limit | FailureKind::Stuck)) => {
                 Some((reason.clone(), "hang".into()))
             }
+            (_, Some(ConsoleComparison::Changed(changed))) if kind == Some(FailureKind::Unaccepted) => {
+                Some(changed_problem(changed))
+            }
             (Some(reason), _) if self.inconclusive().is_some() => {
                 Some((reason.clone(), "inconclusive".into()))
             }
             (Some(reason), _) if kind != Some(FailureKind::ConsoleChanged) => {
                 Some((reason.clone(), reason.clone()))
             }
-            (_, Some(ConsoleComparison::Changed(changed))) => {
-                let reason = format!("the console output has changed: {}", changed.first.join(" "));
-                Some((reason.clone(), reason))
-            }
+            (_, Some(ConsoleComparison::Changed(changed))) => Some(changed_problem(changed)),
             _ => None,
         }
     }
@@ -109,6 +109,11 @@ impl RunResult {
     pub(super) fn console_comparison(&self) -> Option<&ConsoleComparison> {
         self.details.as_ref()?.console_comparison.as_ref()
     }
+}
+
+fn changed_problem(changed: &ChangedLines) -> (String, String) {
+    let reason = format!("the console output has changed: {}", changed.first.join(" "));
+    (reason.clone(), reason)
 }
 
 fn describe(headline: &str, changed: &ChangedLines) -> String {

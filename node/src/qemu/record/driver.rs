@@ -443,12 +443,15 @@ impl Driver {
         self.out.events(rest);
         let end = session.reader.position();
         self.watermarks.icount.store(end.icount, Ordering::Relaxed);
+        let end_watch = self.end_watch.lock();
+        let guest_end = end_watch.finish(status, session.stop_code.is_some());
         Ok(Finished {
             end,
             digest: session.digest.filter(|_| session.is_ending),
             exit_code: session.stop_code.unwrap_or(exit_code(status)),
             is_truncated: process.ring.stage()? != Stage::Closed,
-            guest_end: self.end_watch.lock().finish(status, session.stop_code.is_some()),
+            guest_end,
+            has_crashed: end_watch.has_crashed(guest_end),
             cutoff: self.trap_loop.lock().has_found_loop().then(|| Cutoff::TrapLoop(TRAP_LOOP.into())),
             snapshots: session.snapshots,
             cpu_seconds: session.cpu_seconds,

@@ -1,13 +1,17 @@
 //! Works out how a QEMU guest ended. QEMU's exit code does not show that, because it is 0 after a panic, a reset or a signal
 //! too.
 
-use crate::control::console::GuestEnd;
+use crate::control::console::{GuestEnd, PanicWatch};
 use crate::qemu::process::exit_code;
+use heddle_proto::event::output::Output;
 use heddle_proto::qemu::SHUTDOWN_CAUSES;
 use heddle_proto::{Body, CheckpointKind, Event, QemuEvent, Role};
 use serde_json::Value;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
+
+/// The number of instructions within which a reset counts as the result of a fault. Other CPUs may run in between.
+const CRASH_INSTRUCTIONS_MAX: u64 = 1_000_000;
 
 /// Collects the signs of a guest's end from QEMU's log, its run state and its QMP events. The first sign counts. A guest
 /// can end before Heddle has connected to the monitor, so QMP events alone would not do.
@@ -18,6 +22,13 @@ pub(super) struct EndWatch {
     /// Whether QEMU has shut the machine down. A reset under `-no-reboot` does that without logging a cause.
     is_shut_down: bool,
     has_quit: bool,
+    icount: u64,
+    last_exception: Option<u64>,
+    /// The icount of the last exception whose delivery caused another. A triple fault has at least one.
+    last_nested_exception: Option<u64>,
+    /// Whether the machine was reset after a crash, and may have booted again.
+    has_reset_after_crash: bool,
+    panics: PanicWatch,
     /// Whether the guest has ever suspended itself.
     pub(super) has_suspended: bool,
 }
@@ -26,10 +37,21 @@ impl EndWatch {
     /// Processes an event of the log.
     pub(super) fn push(&mut self, event: &Event) {
         self.has_suspended |= event.body == Body::Checkpoint(CheckpointKind::SuspendRequested);
+        if let Some(Output::Write(write)) = Output::from_event(&event.body) {
+            self.panics.printed(write.bytes);
+        }
+        self.icount = event.icount;
+        if event.body == Body::Qemu(QemuEvent::Exception)
+            && self.last_exception.replace(self.icount) == Some(self.icount)
+        {
+            self.last_nested_exception = self.last_exception;
+        }
+        self.has_reset_after_crash |=
+            event.body == Body::Checkpoint(CheckpointKind::ResetRequested) && self.is_crashing();
         let Body::Qemu(QemuEvent::Shutdown { cause }) = event.body else { return };
         match SHUTDOWN_CAUSES.get(usize::from(cause)).copied() {
             Some("guest-panic") => self.logged = self.logged.or(Some(GuestEnd::Panic)),
-            Some("guest-shutdown") => self.logged = self.logged.or(Some(GuestEnd::Exit)),
+            Some("guest-shutdown") => self.logged = self.logged.or(Some(GuestEnd::PowerOff)),
             Some("host-qmp-quit") => self.has_quit = true,
             _ => {}
         }
@@ -47,6 +69,7 @@ impl EndWatch {
 
     /// Processes a QMP event.
     pub(super) fn push_qmp(&mut self, name: &str, data: &Value) {
+        self.has_reset_after_crash |= name == "WATCHDOG" && data["action"] == "reset";
         let end = match name {
             "WATCHDOG" if data["action"] == "poweroff" => GuestEnd::Watchdog,
             "SHUTDOWN" if data["reason"] == "host-signal" && !self.is_shut_down => GuestEnd::Signal,
@@ -64,6 +87,16 @@ impl EndWatch {
             Role::Iothread => self.logged.is_some() && status.code().is_some(),
         };
         is_from_guest.then(|| exit_code(status))
+    }
+
+    /// Returns whether a guest with this end has ever crashed into a reset.
+    pub(super) fn has_crashed(&self, end: GuestEnd) -> bool {
+        self.has_reset_after_crash || (end == GuestEnd::Reset && self.is_crashing())
+    }
+
+    fn is_crashing(&self) -> bool {
+        self.panics.has_panicked
+            || self.last_nested_exception.is_some_and(|icount| self.icount - icount < CRASH_INSTRUCTIONS_MAX)
     }
 
     /// Returns the guest's end, after QEMU has exited. `was_stopped` is true if the recorder was asked to stop the guest.

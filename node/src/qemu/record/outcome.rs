@@ -11,6 +11,7 @@ pub(super) struct Finished {
     pub(super) exit_code: u16,
     pub(super) is_truncated: bool,
     pub(super) guest_end: GuestEnd,
+    pub(super) has_crashed: bool,
     pub(super) cutoff: Option<Cutoff>,
     pub(super) snapshots: u64,
     pub(super) cpu_seconds: f64,

@@ -71,6 +71,14 @@ impl Machine {
         self.shutdown.map(|code| full_code.unwrap_or(code.into()))
     }
 
+    /// Returns whether the guest has reported an exit code. The test finisher's code 0 does not count, because an operating
+    /// system powers off with it.
+    pub fn has_reported_exit(&self) -> bool {
+        self.has_exited_through_htif()
+            || self.semihosting_exit_code().is_some()
+            || self.shutdown.is_some_and(|code| code != 0)
+    }
+
     /// Returns whether the guest has powered off with an HTIF request.
     pub fn has_exited_through_htif(&self) -> bool {
         self.htif.as_ref().is_some_and(|htif| htif.exit.is_some())

@@ -132,7 +132,7 @@ fn batch_commands_keep_their_keys() {
         ("record-on-cluster", 0, "record builtin --name one --on-cluster --until order"),
         ("record-on-cluster-repeat", 3, &format!("record builtin --name many --on-cluster {repeat}")),
         // The guest spins while it waits for its disk, which can exhaust the default limit on a busy host.
-        ("rerun", 0, "rerun local --max-instructions 1000G"),
+        ("rerun", 0, "rerun local --success-code 0 --max-instructions 1000G"),
     ] {
         keys.add(name, code, line);
     }
@@ -223,7 +223,7 @@ fn values_tasks_and_races_keep_their_keys() {
         ("dump", 0, "dump tasks --at 1000000 --to core"),
         ("profile-against", 0, "profile tasks --against races"),
         ("diff-three", 3, "diff tasks tasks races"),
-        ("rerun-repeat", 0, "rerun races --repeat 2 --chaos=7"),
+        ("rerun-repeat", 0, "rerun races --repeat 2 --chaos=7 --success-code 0"),
     ] {
         keys.add(name, code, line);
     }

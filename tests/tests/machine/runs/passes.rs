@@ -18,7 +18,8 @@ const CASES: &[Case] = &[
     ("harness 'stop TERM $Q five'", r"heddle rerun five --with kernel=four --ignore '\d'", 0, "repeated the last line"),
     ("harness 'stop TERM $Q five'", "heddle rerun five --with kernel=four --ignore '.*'", 8, "--ignore hides"),
     ("harness 'stop TERM $Q five'; heddle rerun five --with kernel=four", "heddle rerun five", 3, "where the original"),
-    ("harness 'stop TERM $Q five'; heddle rerun five --with kernel=four", "heddle rerun five --with kernel=five", 0, "repeated"),
+    ("harness 'stop TERM $Q five'; heddle rerun five --with kernel=four", "heddle rerun five --with kernel=five", 8, "+ 5 passed"),
+    ("harness 'stop TERM $Q five'", "heddle rerun five --with kernel=warns", 8, "+ FAIL"),
     ("harness 'stop TERM $Q five'; heddle rerun five", "heddle rerun five --with kernel=four", 3, "where the original"),
     ("harness 'monitor \"$(qmp quit)\" -qmp five'", "heddle rerun g --with kernel=four", 3, "where the original"),
     ("harness 'stop TERM $RISCV -display none -serial file:/dev/stdout -kernel five'", "heddle rerun five", 0, "repeated"),
@@ -26,7 +27,7 @@ const CASES: &[Case] = &[
     ("harness 'after_line \"sleep 2; kill \\$pid\" $Q five'", "heddle rerun five --with kernel=fails-later", 3, "\"panic\" where"),
     // That harness failed, timed out or was interrupted.
     ("harness 'hang $Q five'", "heddle rerun five --stall 1s --junit r.xml", 8, "its harness exited with 124"),
-    ("harness 'hang $Q five'", "heddle rerun five --with kernel=ok", 0, ""),
+    ("harness 'hang $Q five'", "heddle rerun five --with kernel=ok", 8, "accept it with"),
     ("harness 'hang $Q five'", "heddle rerun five --until '0 failed' --fail-on-diff", 0, ""),
     ("harness 'hang $Q five'", "heddle rerun five --until '0 failed' --with kernel=four --stall 1s", 3, "did not print"),
     ("harness 'hang $Q five'; heddle label five heddle.failure-", "heddle rerun five", 0, "repeated the last line"),
@@ -34,7 +35,7 @@ const CASES: &[Case] = &[
     ("harness '$Q ok; false'", "heddle rerun ok", 8, "not known to mean success"),
     ("harness '$Q ok; false'; heddle rerun ok", "heddle rerun ok", 8, "not known to mean success"),
     ("harness '$Q ok; false'", "heddle rerun ok --success-code 0", 0, ""),
-    ("harness '$Q ok; $Q fails'", "heddle rerun ok", 0, ""),
+    ("harness '$Q ok; $Q fails'", "heddle rerun ok", 8, "did not pass"),
     ("harness '$Q ok; kill -KILL $PPID'; await heddle replay ok", "heddle rerun ok", 8, "`heddle exec` was killed"),
     ("harness '$Q ok; stop TERM $Q five; false'", "heddle rerun ok", 8, "not known to mean success"),
     ("heddle shim shims; stop TERM shims/$Q five", "heddle rerun five --stall 1s", 8, "outside `heddle exec`"),
@@ -44,6 +45,26 @@ const CASES: &[Case] = &[
     ("stop TERM heddle record qemu --name g -- $Q five", "heddle rerun g --stall 1s", 8, "a signal ended `heddle record`"),
     ("stop TERM heddle record builtin --name g --kernel spins", "heddle rerun g --max-instructions 1M", 8, "a signal ended"),
     ("stop INT heddle record qemu --name g -- $Q five", "heddle rerun g --with kernel=four", 3, "where the original"),
+    // The original run may have hung.
+    ("stop INT heddle record qemu --name g -- $Q five", "heddle rerun g", 8, "may have hung"),
+    ("monitor quit -monitor five heddle exec --", "heddle rerun g --stall 1s", 8, "no harness judged it"),
+    ("monitor quit -monitor five heddle record qemu --name g --", "heddle rerun g", 8, "may have hung"),
+    ("stop INT heddle record qemu --name g --fail-on FAIL -- $Q five", "heddle rerun g", 8, "may have hung"),
+    // The guest only powers off.
+    ("heddle record qemu --name g -- $Q ok -semihosting", "heddle rerun g --with kernel=no", 8, "+ no"),
+    ("harness '$PC -debugcon file:log -kernel logs-1'", "heddle rerun logs-1 --with kernel=logs-2 --fail-on 2", 3, "printed \"2\""),
+    ("", "heddle record qemu --fail-on no -- $RISCV -display none -serial file:log -kernel no", 2, "the guest has none"),
+    ("harness '$Q ok'", "heddle rerun ok --with kernel=no --junit r.xml", 8, "+ no"),
+    ("harness '$Q ok'; heddle rerun ok --with kernel=no", "heddle rerun ok --with kernel=no", 8, "was not accepted"),
+    ("harness '$Q ok'", "heddle rerun ok --with kernel=no --repeat 2", 8, "2 inconclusive"),
+    ("harness '$Q ok'", "heddle rerun ok --with kernel=no --success-code 0", 0, "+ no"),
+    ("harness '$Q busy'", "heddle rerun busy", 8, "printed nothing"),
+    ("builtin v1", "heddle rerun g --with kernel=v2", 0, "1 as before"),
+    ("builtin v1", "heddle rerun g --with kernel=v2 --fail-on-diff", 3, "+ fw v2.0"),
+    ("builtin ok", "heddle rerun g --with kernel=exits", 0, "+ no"),
+    ("heddle record qemu --name g -- $Q ok -semihosting", "heddle rerun g --with kernel=exits", 0, "+ no"),
+    ("harness '$PC -debugcon file:log -kernel logs-1'", "heddle rerun logs-1 --with kernel=logs-2", 8, "+ 2"),
+    ("builtin floods-ok", "heddle rerun g --with kernel=floods-no --fail-on-diff", 3, "+ no"),
     // The original run failed, so its console is no baseline.
     ("builtin ok; heddle rerun g --with kernel=fails", "heddle rerun g --with kernel=no --fail-on-diff", 8, "did not pass"),
     ("qemu ok; heddle rerun g --with kernel=fails", "heddle rerun g --with kernel=no --fail-on-diff", 8, "did not pass"),
@@ -51,23 +72,31 @@ const CASES: &[Case] = &[
     ("qemu fails; heddle rerun g --with kernel=ok", "heddle rerun g --fail-on-diff", 0, "1 as before"),
     // The guest ends in an unexpected way.
     ("builtin ok", "heddle rerun g --with kernel=ok-resets", 3, "reset the machine"),
-    ("builtin ok-resets", "heddle rerun g", 0, "repeated the last line"),
+    ("builtin ok-resets", "heddle rerun g", 8, "may have hung or crashed"),
+    ("builtin ok-resets --success-code 0", "heddle rerun g", 0, "repeated the last line"),
+    ("builtin ok-resets --on-cluster", "heddle get recordings -l outcome!=passed -o name", 0, "g\n"),
     ("builtin ok-resets", "heddle rerun g --with kernel=no-resets", 3, "where the original"),
     ("heddle record qemu --name g -- $Q ok -no-reboot", "heddle rerun g --with kernel=ok-resets", 3, "reset the machine"),
-    ("heddle record qemu --name g --timeout 1m -- $Q ok-resets -no-reboot", "heddle rerun g", 0, "repeated the last line"),
+    ("heddle record qemu --name g --timeout 1m --success-code 0 -- $Q ok-resets -no-reboot", "heddle rerun g", 0, "repeated the last line"),
     ("heddle record qemu --name g -- $Q ok-resets -no-reboot", "heddle rerun g --with kernel=no-resets --stall 1s", 3, "stopped"),
-    ("heddle record qemu --name g -- $PC -kernel triple-fault", "heddle rerun g", 8, "last line of a good run is not known"),
+    ("heddle record qemu --name g -- $PC -kernel triple-fault", "heddle rerun g", 8, "a triple fault"),
     ("heddle record qemu --name g -- $Q opens -semihosting", "heddle rerun g", 8, "by semihosting"),
     ("", "heddle record qemu -- $PC -device pvpanic -kernel panics", 1, "reported a panic"),
     ("", "heddle record qemu --repeat 1 --on-cluster -- $PC -device pvpanic -kernel panics", 3, "reported a panic"),
     ("", "harness '$PC -device pvpanic -action panic=exit-failure -kernel panics'", 1, "recorded 1 of 1"),
     ("", "heddle record qemu -- $PC -device ib700 -action watchdog=pause -kernel arms-watchdog", 1, "watchdog expired"),
-    ("", "heddle record qemu --keep-if fail -- $PC -kernel triple-fault && heddle replay -l name", 0, "gave no exit code"),
+    ("", "heddle record qemu --keep-if fail -- $Q ok-resets -no-reboot && heddle replay -l name", 0, "has no outcome"),
+    ("", "heddle record qemu -- $PC -kernel triple-fault", 8, "a triple fault"),
+    ("", "heddle record qemu -- ${PC% -no-reboot} -kernel faults-once", 8, "a triple fault"),
+    ("builtin ok", "heddle rerun g --with kernel=panics-resets --fail-on FAIL", 3, "printed \"Kernel panic\""),
+    ("", "builtin panics-resets", 8, "a kernel panic"),
+    ("harness '$Q panics-resets -no-reboot' --keep fail", "heddle get recordings -l outcome!=passed -o name", 0, "panics-resets"),
+    ("harness '$PC -kernel triple-fault' --keep fail", "heddle get recordings -l outcome!=passed -o name", 0, "triple-fault"),
     ("", "after_line 'pkill -P $pid qemu' heddle record qemu -- $Q five", 1, "a signal ended QEMU"),
     ("", "after_line 'pkill -KILL -P $pid qemu' heddle record qemu -- $Q five", 137, "truncated"),
-    ("", "builtin ok-resets --repeat 2", 0, "2 runs ended without an exit code"),
-    ("", "builtin resets-at-random --repeat 24", 8, "the series is inconclusive"),
-    ("", "builtin resets-at-random --repeat 24 --on-cluster", 8, "the series is inconclusive"),
+    ("", "builtin ok-resets --repeat 2", 8, "2 inconclusive"),
+    ("", "builtin resets-at-random --repeat 24", 8, "as it might after a crash"),
+    ("", "builtin resets-at-random --repeat 24 --on-cluster", 8, "as it might after a crash"),
     ("", "builtin bad-stack", 1, "illegal instruction at"),
     ("", "heddle run bad-stack", 1, "traps for ever"),
     ("", "builtin many-stack-faults", 0, ""),
@@ -82,7 +111,8 @@ const CASES: &[Case] = &[
     ("", "harness true", 0, "started no guest"),
     ("", "harness true --verify", 4, "need a guest"),
     ("", "harness true --strict", 4, "need a guest"),
-    ("", "harness '$Q ok -gdb null' --verify", 0, "recorded 0 of 1"),
+    ("", "harness '$Q ok -gdb null' --verify", 6, "recorded 0 of 1"),
+    ("", "harness '$Q ok; $Q ok -gdb null' --verify", 6, "a guest was not recorded"),
     ("", "stop TERM heddle exec --keep fail -- $Q five", 143, "heddle debug"),
     ("", "builtin ok --repeat 0", 2, "at least 1"),
     ("empty", "heddle replay $id --console --junit r.xml", 4, "has no events"),
@@ -113,6 +143,7 @@ const CASES: &[Case] = &[
     ("slow --fail-fast; heddle cancel $batch; wait $pid", "heddle wait $batch --junit r.xml", 1, "was cancelled"),
     ("slow; await heddle cancel $batch.000000; await heddle cancel $batch.000001; wait $pid", "heddle wait $batch --junit r.xml", 1, "was cancelled"),
     ("slow; heddle cancel $batch; wait $pid", "heddle diff batch $batch $batch", 1, "no verdict"),
+    ("builtin ok; builtin ok; heddle replay -l name; has_batch", "heddle wait $batch --junit r.xml && grep -c 'name=\"g ' r.xml", 0, "\n2\n"),
     // Nothing is visible to this user.
     ("scoped", "heddle replay -l suite=s --junit r.xml", 4, "no recording matches"),
     ("scoped", "heddle rerun g --junit r.xml", 4, "no recording"),
@@ -126,11 +157,19 @@ const RESET: &str = "*(volatile int *)0x100000 = 0x7777";
 const SLEEP: &str = r#"*(volatile long *)0x2004000 = *(volatile long *)0x200bff8 + 3000000;
     asm("csrw mie, %0; wfi; csrw mie, zero" :: "r"(128))"#;
 const IDLE: &str = r#"for (;;) asm("wfi")"#;
+/// Prints 5 MB.
+const FLOOD: &str = r#"for (int i = 1; i <= 5000000; i++) UART[0] = i % 100 ? 'a' : '\n'"#;
 const TOOLS: [&str; 9] =
     ["sh", "cat", "grep", "mkfifo", "pkill", "rm", "sleep", "qemu-system-riscv64", "qemu-system-x86_64"];
 
 fn build_guests(bench: &Bench) {
     let print = |line: &str, then: &str| format!(r#"print("{line}\n"); {then}"#);
+    let semihost = |call: u8| {
+        format!(
+            r#"register long a0 asm("a0") = {call}; register long *a1 asm("a1") = block;
+               asm volatile(".option norvc; .balign 16; slli x0, x0, 31; ebreak; srai x0, x0, 7" : "+r"(a0) : "r"(a1) : "memory")"#
+        )
+    };
     // A working handler skips a million faulting stores to the stack.
     let faults = |returns: &str| {
         format!(
@@ -142,6 +181,12 @@ fn build_guests(bench: &Bench) {
     for (name, body) in [
         ("ok", print("ok", "")),
         ("no", print("no", "")),
+        ("v1", print(r"fw v1.0\nok", "")),
+        ("v2", print(r"fw v2.0\nok", "")),
+        ("floods-ok", format!("{FLOOD}; {}", print("ok", ""))),
+        ("floods-no", format!("{FLOOD}; {}", print("no", ""))),
+        ("exits", print("no", &format!("long block[] = {{0x20026, 0}}; {}", semihost(0x18)))),
+        ("warns", print(r"FAIL\n5 passed, 0 failed", IDLE)),
         ("fails", print("no", "return 1")),
         ("chatty", print(r"one\ntwo", "")),
         ("spins", print("ok", "for (;;)")),
@@ -151,27 +196,28 @@ fn build_guests(bench: &Bench) {
         ("four", print("4 passed, 1 failed", IDLE)),
         ("fails-later", print("5 passed, 0 failed", &format!("{SLEEP}; {}", print("panic", IDLE)))),
         ("ok-resets", print("ok", &format!("{RESET}; {IDLE}"))),
+        ("panics-resets", print("Kernel panic - not syncing", &format!("{RESET}; {IDLE}"))),
         ("no-resets", print("no", &format!("{RESET}; {IDLE}"))),
         // The real-time clock differs in every run.
         ("resets-at-random", format!("if (*(volatile unsigned *)0x101000 * 2654435761u >> 31) {RESET}")),
         ("bad-stack", r#"asm("la t0, 1f; csrw mtvec, t0; li sp, 0; unimp; .balign 4; 1: j 2f; 2: addi sp, sp, -16; sd ra, 8(sp)")"#.into()),
         ("many-stack-faults", faults("csrw mepc, t0; mret")),
         ("probes-memory", faults("jr t0")),
-        (
-            "opens",
-            r#"long open[] = {(long)"ok", 0, 2};
-               register long a0 asm("a0") = 1; register long *a1 asm("a1") = open;
-               asm(".option norvc; .balign 16; slli x0, x0, 31; ebreak; srai x0, x0, 7" : "+r"(a0) : "r"(a1) : "memory");
-               return a0 < 0"#
-                .into(),
-        ),
+        ("opens", format!(r#"long block[] = {{(long)"ok", 0, 2}}; {}; return a0 < 0"#, semihost(1))),
     ] {
         bench.guest(name, &body);
     }
     for (name, code) in [
         ("35", "mov $17,%eax; out %eax,$0xf4"),
+        ("logs-1", "mov $'1',%al; out %al,$0xe9; mov $0x604,%dx; mov $0x2000,%ax; out %ax,%dx"),
+        ("logs-2", "mov $'2',%al; out %al,$0xe9; mov $0x604,%dx; mov $0x2000,%ax; out %ax,%dx"),
         ("panics", "mov $0x505,%dx; mov $1,%al; out %al,%dx"),
         ("arms-watchdog", "mov $0x443,%dx; mov $15,%al; out %al,%dx"),
+        // Memory keeps its contents across a reset.
+        (
+            "faults-once",
+            "btsl $0,0x800000; jc 3f; lidt 2f; int3; 2: .quad 0; 3: mov $0x604,%dx; mov $0x2000,%ax; out %ax,%dx",
+        ),
         ("triple-fault", "lidt 2f; int3; 2: .quad 0"),
     ] {
         let dir = bench.dir.path();

@@ -27,11 +27,11 @@ stop() { signal=$1; shift; after_line "kill -$signal \$pid" "$@"; }
 # hang COMMAND... runs a command until it has printed a line, and exits as timeout(1) does.
 hang() { stop TERM "$@"; exit 124; }
 
-# monitor INPUT OPTION GUEST sends input to a monitor of the given kind once the guest has printed a line.
+# monitor INPUT OPTION GUEST [PREFIX...] sends input to a monitor of the given kind once the guest has printed a line.
 monitor() {
     rm -f mon.in; mkfifo mon.in; : > mon.out
-    input=$1
-    after_line 'echo "$input" > mon.in' $RISCV -name g -display none -serial stdio "$2" pipe:mon -kernel "$3"
+    input=$1 option=$2 guest=$3; shift 3
+    after_line 'echo "$input" > mon.in' "$@" $RISCV -name g -display none -serial stdio "$option" pipe:mon -kernel "$guest"
 }
 qmp() { printf '{"execute":"%s"}' qmp_capabilities "$@"; }
 

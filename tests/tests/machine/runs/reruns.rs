@@ -6,7 +6,7 @@ use serde_json::json;
 use std::process::Stdio;
 
 #[test]
-fn changed_console_is_reported_and_fails_on_request() {
+fn changed_console_is_inconclusive_until_it_is_accepted() {
     let bench = Bench::new();
     // The real-time clock differs in every run.
     let guest = |crc: &str| {
@@ -15,21 +15,27 @@ fn changed_console_is_reported_and_fails_on_request() {
     bench.guest("old.elf", &guest("1234"));
     bench.guest("same.elf", &format!("spin(1); {}", guest("1234")));
     bench.guest("new.elf", &guest("9999"));
+    bench.guest("other.elf", &guest("5555"));
     for emulator in EMULATORS {
         let id = bench.record(emulator, "old.elf", "--name g -o json").expect(0).json()["id"].clone();
         let rerun = |options: &str| bench.heddle(&format!("rerun {} {options}", id.as_str().unwrap()));
         let result = json_lines(&rerun("--with kernel=same.elf --fail-on-diff -o json").expect(0)).remove(0);
         assert_eq!(result["console_comparison"], json!({"result": "same"}));
-        let output = rerun("--with kernel=new.elf").expect(0).out;
+        let output = rerun("--with kernel=new.elf").expect(8).out;
         let has_line =
             |sign, end| output.lines().any(|line| line.trim().starts_with(sign) && line.ends_with(end));
         assert!(has_line('-', "crc 1234") && has_line('+', "crc 9999"), "{output}");
         rerun("--with kernel=new.elf --fail-on-diff").expect(3);
         rerun(r"--with kernel=new.elf --fail-on-diff --ignore crc.\d+").expect(0);
+        bench
+            .heddle(output.lines().find_map(|line| line.split_once("accept it with: heddle ")).unwrap().1)
+            .expect(0);
+        rerun("--with kernel=new.elf").expect(0);
+        rerun("--with kernel=other.elf").expect(8);
     }
     assert_eq!(
         bench.heddle("get recordings -o name").expect(0).out,
-        "g\n".repeat(10),
+        "g\n".repeat(14),
         "control runs are deleted"
     );
 }
@@ -104,6 +110,8 @@ async fn interrupted_run_is_repeated_up_to_the_same_output() {
         .await;
     child.signal(rustix::process::Signal::INT);
     assert_eq!(child.wait().code(), Some(130));
+    bench.heddle("rerun g").expect(8);
+    bench.heddle("label g changed-from-").expect(0);
     for _ in 0..2 {
         bench.heddle("rerun g --fail-on-diff").expect(0);
     }
@@ -188,7 +196,7 @@ fn batches_of_reruns_are_compared_by_their_problems() {
     let rerun = |file: &str, code| batch(&format!("rerun --label run=later --with kernel={file}"), code);
     let good = rerun("old.elf", 0);
     let failed = rerun("fails.elf", 3);
-    let changed = rerun("differs.elf", 0);
+    let changed = rerun("differs.elf", 8);
     let diff = |a: &str, b: &str, code| bench.heddle(&format!("diff batch {a} {b}")).expect(code).out;
     assert_eq!(diff(&good, &failed, 3), "new: g: the guest's exit code is 7\n1 new, 0 gone, 0 in both\n");
     assert!(diff(&failed, &good, 0).ends_with("0 new, 1 gone, 0 in both\n"));
@@ -207,7 +215,7 @@ fn retry_does_not_compare_with_a_failed_rerun() {
         |options: &str| bench.heddle(&format!("rerun g --with kernel=new.elf --fail-on-diff {options}"));
     rerun("").expect(3);
     let refused = rerun("").expect(1);
-    assert!((refused.out + &refused.err).contains("failed that check itself"));
+    assert!((refused.out + &refused.err).contains("was not accepted"));
     bench.heddle("label g changed-from-").expect(0);
     assert!(rerun("--ignore .*").expect(0).out.contains("nothing was compared"));
 }

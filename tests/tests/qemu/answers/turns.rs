@@ -14,7 +14,7 @@ fn record(guest: &Guest, defines: &str, options: &str) -> CommandOutput {
         "-semihosting"
     };
     guest.heddle(&format!(
-        "record qemu --smp 3 --symbols guest.elf --jobs 1 {options} -- {} {exit} -display none -nic none -no-reboot -icount shift=3",
+        "record qemu --smp 3 --symbols guest.elf --jobs 1 --success-code 0 {options} -- {} {exit} -display none -nic none -no-reboot -icount shift=3",
         guest.board.qemu
     ))
 }
