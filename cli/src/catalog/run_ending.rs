@@ -1,6 +1,6 @@
 //! Stores the facts about the end of a run that reruns and selectors need, and that its log lacks.
 
-use heddle_node::delivery::change::{Action, Change};
+use heddle_node::delivery::change::{Action, Change, Labels};
 use heddle_node::delivery::{QUICK_TIMEOUT, leftover};
 use heddle_proto::run::{RunFailure, RunOptions, RunOutcome};
 use heddle_proto::{Manifest, RecordingId};
@@ -33,11 +33,11 @@ pub fn has_failed(manifest: &Manifest) -> bool {
 
 /// Returns the labels for the outcome of a run, and for the reason why a rerun cannot take it for a good run. `None`
 /// removes either mark.
-pub fn end_labels(outcome: Option<RunOutcome>, failure: Option<&RunFailure>) -> Action {
-    Action::Label(BTreeMap::from([
+pub fn end_labels(outcome: Option<RunOutcome>, failure: Option<&RunFailure>) -> Labels {
+    BTreeMap::from([
         (RunOutcome::LABEL.into(), outcome.map(|outcome| outcome.to_label().1)),
         (RunFailure::LABEL.into(), failure.map(|failure| failure.to_label().1)),
-    ]))
+    ])
 }
 
 /// Stores [`options_labels`].
@@ -54,7 +54,7 @@ pub async fn store_end(
     outcome: Option<RunOutcome>,
     failure: Option<&RunFailure>,
 ) {
-    store_labels(store, id, end_labels(outcome, failure)).await;
+    store_labels(store, id, Action::Label(end_labels(outcome, failure))).await;
 }
 
 async fn store_labels(store: &StoreClient, id: RecordingId, action: Action) {
@@ -91,7 +91,9 @@ impl Changes<'_> {
 
 fn warn(change: &Change, error: &StoreError) {
     match &change.action {
-        Action::Delete | Action::Trash(_) => eprintln!("heddle: cannot delete the recording {}: {error}", change.id.short()),
+        Action::Delete | Action::Trash(_) => {
+            eprintln!("heddle: cannot delete the recording {}: {error}", change.id.short())
+        }
         // A rerun needs no mark on a good run.
         Action::Label(labels)
             if labels.get(RunFailure::LABEL) == Some(&None)

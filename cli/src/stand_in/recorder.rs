@@ -18,7 +18,7 @@ use crate::process::signals::Signals;
 use anyhow::{Context, Result, ensure};
 use heddle_link::private::private_dir;
 use heddle_link::tls::Credentials;
-use heddle_node::control::console::{Console, GuestEnd, Watermarks};
+use heddle_node::control::console::{CRASHED, Console, Watermarks};
 use heddle_node::delivery::change::{Action, Change};
 use heddle_node::delivery::{OutagePolicy, Recorded};
 use heddle_node::host::user_settings::close_inherited_files;
@@ -401,7 +401,7 @@ impl Recorder {
 
     async fn conclude(&self, cluster: &Cluster, recorded: &Recorded, arguments: &[String]) {
         let was_interrupted = self.signal.get().is_some();
-        let has_exited = !was_interrupted && recorded.cutoff.is_none();
+        let has_exited = !was_interrupted && recorded.cutoff.is_none() && recorded.guest_end.is_exit();
         let original_code = run_ending::debug_exit_code(arguments, recorded.exit_code).filter(|_| has_exited);
         let failure = match recorded.guest_end.failure() {
             Some(reason) => Some(reason.into()),
@@ -422,10 +422,12 @@ impl Recorder {
             failure.as_deref().or(is_terminated.then_some("a signal ended it outside `heddle exec`"));
         let outcome = match failure {
             Some(_) => Some(RunOutcome::Failed),
-            None => (has_exited && original_code.is_none()).then_some(RunOutcome::Passed),
+            None => {
+                (has_exited && original_code.is_none() && !recorded.has_crashed).then_some(RunOutcome::Passed)
+            }
         };
         if self.script.run_dir.is_none() && (outcome.is_some() || reason.is_some()) {
-            labels.push(run_ending::end_labels(outcome, reason.map(RunFailure::new).as_ref()));
+            labels.push(Action::Label(run_ending::end_labels(outcome, reason.map(RunFailure::new).as_ref())));
         }
         self.store_labels(cluster, recorded, labels).await;
         if let Some(reason) =
@@ -435,11 +437,12 @@ impl Recorder {
                 Some(QemuExit::Failed(format!("the recording is truncated, because {reason}")));
         }
         self.reporter.update(|report| {
-            report.end = match recorded.guest_end {
-                _ if failure.is_some() => End::Failed,
-                _ if original_code.is_some() => End::DebugExit,
-                GuestEnd::Exit if has_exited => End::Exited,
-                _ => End::WithoutCode,
+            report.end = match () {
+                () if failure.is_some() => End::Failed,
+                () if original_code.is_some() => End::DebugExit,
+                () if recorded.has_crashed => End::Crash,
+                () if has_exited => End::Exited,
+                () => End::WithoutCode,
             };
             let guest = &mut report.guest;
             guest.state = if recorded.is_pending { State::Pending } else { State::Recorded };
@@ -448,6 +451,7 @@ impl Recorder {
             report.token = recorded.token;
             guest.exit_code = Some(recorded.exit_code);
             guest.instructions = recorded.end.icount;
+            guest.problems.extend(recorded.has_crashed.then(|| CRASHED.into()));
             guest.problems.extend(recorded.disk_writes.warnings.clone());
             if let Some(reason) = recorded.truncation {
                 guest.problems.push(format!("the guest ran on when {reason}, so the recording is truncated"));

@@ -76,7 +76,9 @@ pub enum End {
     Exited,
     /// The guest gave `isa-debug-exit` a code, whose meaning only the harness knows.
     DebugExit,
-    /// The guest exited with another code, or crashed.
+    /// A kernel panic, a triple fault or a watchdog reset the machine, which only a few guests do on purpose.
+    Crash,
+    /// The guest exited with another code, or reported a panic.
     Failed,
 }
 
@@ -104,6 +106,11 @@ impl Report {
     /// Returns the number of nextest's attempt at the guest's test.
     pub fn attempt(&self) -> Option<usize> {
         if let Harness::Nextest { attempt } = self.test.as_ref()?.harness { attempt } else { None }
+    }
+
+    /// Returns whether the guest itself has shown a sign of failure.
+    pub fn is_suspect(&self) -> bool {
+        matches!(self.end, End::Failed | End::Crash)
     }
 
     /// Returns whether pytest or nextest has named the guest's test.

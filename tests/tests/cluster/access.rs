@@ -183,6 +183,7 @@ async fn each_user_gets_the_documented_access() {
     every_command(&users);
     scoped_wait_fails_although_the_recording_is_gone(&users);
     recorder_exposes_only_its_own_recordings(&users);
+    recorder_moves_its_own_guest_to_the_trash(&users);
     scoped_user_gets_no_metrics_of_policies(&users).await;
     no_client_can_submit_maintenance(&users);
     only_operators_cancel_the_work_of_policies(&users);
@@ -226,6 +227,17 @@ fn recorder_exposes_only_its_own_recordings(users: &Users) {
     // The store has added the owner to the manifest, which must not make the file a different recording.
     assert!(users.run("recorder", "import recorder.heddle").expect(0).err.contains("already in the store"));
     assert_eq!(users.run("admin", "get recordings -l ci,!keep -o name").expect(0).out, "by-recorder\n");
+}
+
+fn recorder_moves_its_own_guest_to_the_trash(users: &Users) {
+    std::fs::copy(heddle_tests::root().join("replay-engine/guest/tick.elf"), users.dir.join("tick.elf"))
+        .unwrap();
+    let script = r#"for HEDDLE_TEST in bad good; do
+            export HEDDLE_TEST; qemu-system-x86_64 -m 16 -display none -nic none -name $HEDDLE_TEST -kernel tick.elf
+        done
+        echo '<testsuite><testcase name="bad"><failure/></testcase><testcase name="good"/></testsuite>' > r.xml; exit 1"#;
+    run(users.command("recorder", "exec --keep fail --results r.xml -- sh -c").arg(script), b"").expect(1);
+    assert_eq!(users.run("recorder", "get recordings --deleted -l test -o name").expect(0).out, "good\n");
 }
 
 async fn scoped_user_gets_no_metrics_of_policies(users: &Users<'_>) {

@@ -4,6 +4,7 @@ mod attribution;
 mod command;
 mod judgement;
 mod results;
+mod retries;
 mod runner;
 mod summary;
 mod tally;
@@ -11,7 +12,7 @@ mod verdict;
 
 use crate::args::{Exec, Format, KeepRecordings};
 use crate::cluster::{Cluster, is_outage};
-use crate::exit::{DIVERGED, INCOMPATIBLE, NO_QUORUM, NOTHING, OK, USAGE, coded};
+use crate::exit::{DIVERGED, INCOMPATIBLE, NO_QUORUM, NOTHING, OK, TIMEOUT, USAGE, coded};
 use crate::output::{self, eprint_line, plain};
 use crate::stand_in::report::{self, State};
 use crate::stand_in::script::Settings;
@@ -294,9 +295,8 @@ impl Series<'_> {
             Some(NO_QUORUM) => {
                 _ = fail(NO_QUORUM, "--verify and --strict fail, because the cluster lacks a part of the run")
             }
-            Some(code) => {
-                output::error::print_json(&coded(code, "--strict fails, because a guest was not recorded"))
-            }
+            Some(TIMEOUT) => _ = fail(TIMEOUT, "--verify fails, because a guest is still running"),
+            Some(code) => _ = fail(code, "--verify and --strict fail, because a guest was not recorded"),
             None => {}
         }
         let signal_code = signal.map(|signal| 128 + signal.as_raw() as u8);
@@ -315,7 +315,14 @@ fn strict_code(arguments: &Exec, run: &Run) -> Option<u8> {
     }
     let is_incomplete =
         has(&[State::Pending]) || run.lacks_report || run.reports.iter().any(|report| report.is_lost);
-    (arguments.needs_guests() && is_incomplete).then_some(NO_QUORUM)
+    match () {
+        () if arguments.needs_guests() && is_incomplete => Some(NO_QUORUM),
+        () if arguments.verify && has(&[State::Unrecorded, State::Refused, State::Failed]) => {
+            Some(INCOMPATIBLE)
+        }
+        () if arguments.verify && has(&[State::Running, State::Ending]) => Some(TIMEOUT),
+        () => None,
+    }
 }
 
 /// Returns the variables with which a recorder finds the same files and credentials as this process.

@@ -52,7 +52,7 @@ fn with_pytest(tests: &str) -> Option<Guest> {
 
 #[test]
 fn two_commands_lead_from_a_pytest_suite_to_a_race() {
-    let tests = "@pytest.mark.parametrize('name', ['fixed', 'racy'])\n\
+    let tests = "@pytest.mark.parametrize('name', ['racy', 'fixed'])\n\
                  def test_boot(name): assert start(name + '.elf').wait() == 0, 'lost wakeup'\n";
     let Some(guest) = with_pytest(tests) else { return };
     let options = "--chaos=1 --repeat 200 --until-fail --verify --results r.xml";
@@ -90,6 +90,8 @@ fn guest_of_a_shared_fixture_is_kept_if_a_later_test_fails() {
         let kept = outcomes(&guest);
         let is_suspect = |row: &String| row.contains("::test_first") && !row.ends_with("passed");
         assert!(kept.len() == 2 && kept.iter().all(is_suspect), "{kept:?}");
+        guest.heddle("undelete -l outcome=passed").expect(0);
+        assert!(outcomes(&guest).last().unwrap().contains("::test_own"));
     }
 }
 

@@ -102,6 +102,15 @@ impl<'a> Attribution<'a> {
         !self.suspects.is_empty()
     }
 
+    /// Returns the last guest that may have started before the end of a test that may have failed.
+    pub fn last_before_failure(&self) -> Option<usize> {
+        let (last, _) = self.suspects.last_key_value()?;
+        let by_order = self.started_by[..=*last].iter().flatten().copied().max();
+        let own = self.suspects.keys().flat_map(|test| &self.started_by[*test]);
+        let end = own.filter_map(|at| self.guests[*at]).map(|guest| guest.end).max();
+        by_order.max(self.guests.iter().rposition(|guest| guest.is_some_and(|guest| Some(guest.start) < end)))
+    }
+
     /// Judges a guest.
     pub fn served(&self, at: usize, coverage: Coverage) -> Served {
         let Some(guest) = &self.guests[at] else { return Served::Unmatched };

@@ -3,9 +3,11 @@
 
 use super::attribution::{Attribution, Coverage, Served, is_in_period};
 use super::results::{Results, Status, TestResult};
+use super::retries::{self, MAYBE_RETRIED, Retry};
 use super::runner::Run;
 use super::verdict;
 use crate::stand_in::report::{End, Report};
+use heddle_node::control::console::CRASHED;
 use heddle_proto::run::{RunFailure, RunOutcome};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -79,14 +81,16 @@ impl Judgement {
         judgement
     }
 
-    fn by_command(Run { verdict, reports, .. }: &Run, tolerated: &mut BTreeSet<String>) -> Judgement {
+    fn by_command(run: &Run, tolerated: &mut BTreeSet<String>) -> Judgement {
+        let Run { verdict, reports, .. } = run;
         let has_failed = !verdict.has_passed();
         let judge = |(report, failure): (&Report, Option<RunFailure>)| JudgedGuest {
             outcome: verdict.outcome(report, failure.as_ref()),
+            is_needed: has_failed || failure.is_some(),
             failure,
-            is_needed: has_failed,
         };
         let mut guests = Vec::from_iter(reports.iter().zip(verdict.failures(reports)).map(judge));
+        let mut last_failure = doubt_attempts(&mut guests, reports, &retries::find(run, |_| None));
         let mut by_name = BTreeMap::<String, Vec<usize>>::new();
         for (at, report) in reports.iter().enumerate() {
             by_name.entry(report.subject()).or_default().push(at);
@@ -105,6 +109,7 @@ impl Judgement {
             if retried.is_empty() {
                 return true;
             }
+            last_failure = last_failure.max(retried.last().copied());
             for at in &retried {
                 let failure = RunFailure { has_unreliable_exit_code: true, ..RunFailure::new(RETRIED) };
                 guests[*at] = JudgedGuest {
@@ -119,6 +124,7 @@ impl Judgement {
             judgement.has_failed = true;
             false
         });
+        keep_up_to(&mut guests, last_failure);
         if has_failed && !is_explained {
             let suspects = if is_alone { Vec::from_iter(0..reports.len()) } else { crashed };
             let failure = TestFailure { message: verdict.reason(), guests: by_suspicion(reports, suspects) };
@@ -130,7 +136,7 @@ impl Judgement {
                 true if has_crashed => Some(verdict::GUEST_FAILED.into()),
                 true if is_alone => Some(verdict.reason()),
                 true if own.iter().any(|at| guests[*at].outcome != Some(RunOutcome::Passed)) => continue,
-                false if own.iter().any(|at| reports[*at].end == End::Failed) => continue,
+                false if own.iter().any(|at| reports[*at].is_suspect()) => continue,
                 _ => None,
             };
             let failure = message.map(|message| TestFailure { message, guests: by_suspicion(reports, own) });
@@ -139,7 +145,8 @@ impl Judgement {
         Judgement { guests, ..judgement }
     }
 
-    fn by_report(Run { verdict, reports, .. }: &Run, results: &Results) -> Judgement {
+    fn by_report(run: &Run, results: &Results) -> Judgement {
+        let Run { verdict, reports, .. } = run;
         let attribution = Attribution::new(results, reports);
         let names = names(results, &attribution, reports);
         // A flaky test does not fail its harness.
@@ -157,6 +164,9 @@ impl Judgement {
             let has_crashed = report.end == End::Failed;
             let crash = has_crashed.then(|| verdict::GUEST_FAILED.to_string());
             let (outcome, reason) = match *served {
+                Served::Passing | Served::Unmatched if report.end == End::Crash => {
+                    (None, Some(CRASHED.into()))
+                }
                 Served::Passing => (Some(RunOutcome::Passed), crash),
                 Served::Skipped => (None, Some("its test was skipped, or failed as expected".into())),
                 Served::Failed(test) => {
@@ -183,13 +193,12 @@ impl Judgement {
                 outcome,
                 failure: reason
                     .map(|reason| RunFailure { has_unreliable_exit_code, ..RunFailure::new(reason) }),
-                is_needed: match served {
-                    Served::Passing => false,
-                    Served::Skipped => judgement.has_failed,
-                    _ => true,
-                },
+                is_needed: report.is_suspect() || !matches!(served, Served::Passing | Served::Skipped),
             });
         }
+        let retries = retries::find(run, |test| results.tests[results.find(test)?].duration);
+        let last_failure = doubt_attempts(&mut judgement.guests, reports, &retries);
+        keep_up_to(&mut judgement.guests, last_failure.max(attribution.last_before_failure()));
         let unmatched = Vec::from_iter((0..reports.len()).filter(|at| served[*at] == Served::Unmatched));
         judgement.warnings.extend(unmatched_warning(reports, &unmatched));
         for (at, (test, name)) in results.tests.iter().zip(names).enumerate() {
@@ -219,6 +228,25 @@ impl Judgement {
     }
 }
 
+/// Keeps the guests that may belong to a failed attempt which their harness does not report. Returns the last of them that
+/// has failed itself.
+fn doubt_attempts(guests: &mut [JudgedGuest], reports: &[Report], retries: &[Retry]) -> Option<usize> {
+    for (guest, retry) in guests.iter_mut().zip(retries) {
+        guest.is_needed |= *retry != Retry::RuledOut;
+        if *retry == Retry::Likely && guest.outcome == Some(RunOutcome::Passed) {
+            guest.outcome = None;
+            guest.failure =
+                Some(RunFailure { has_unreliable_exit_code: true, ..RunFailure::new(MAYBE_RETRIED) });
+        }
+    }
+    (0..reports.len()).rfind(|at| retries[*at] == Retry::Likely && reports[*at].is_suspect())
+}
+
+/// Keeps every guest up to the position `last`. A failed test may have used any earlier guest, or a file that it left.
+fn keep_up_to(guests: &mut [JudgedGuest], last: Option<usize>) {
+    guests.iter_mut().take(last.map_or(0, |last| last + 1)).for_each(|guest| guest.is_needed = true);
+}
+
 /// Returns whether a report is from another run of the harness that has started the guests.
 fn is_stale(results: &Results, reports: &[Report]) -> bool {
     let mut named = reports.iter().filter(|report| report.test.is_some()).peekable();
@@ -227,7 +255,7 @@ fn is_stale(results: &Results, reports: &[Report]) -> bool {
 
 /// Orders guests so that those that have crashed come first, and otherwise the latest.
 fn by_suspicion(reports: &[Report], mut guests: Vec<usize>) -> Vec<usize> {
-    guests.sort_by_key(|at| std::cmp::Reverse((reports[*at].end == End::Failed, *at)));
+    guests.sort_by_key(|at| std::cmp::Reverse((reports[*at].is_suspect(), *at)));
     guests
 }
 

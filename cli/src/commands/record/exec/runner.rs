@@ -11,6 +11,7 @@ use crate::output::{eprint_line, plain};
 use crate::process::signals::unless_ignored;
 use crate::stand_in::report::{self, Report, State};
 use crate::stand_in::script::Settings;
+use crate::stand_in::test_name::TestName;
 use crate::stand_in::{naming, outage};
 use crate::work::sources::Sources;
 use anyhow::{Context, Result};
@@ -52,6 +53,8 @@ pub struct Run {
     pub results: Option<Result<Results>>,
     /// Whether a guest may be missing from `reports`.
     pub lacks_report: bool,
+    /// The tests that `heddle exec` itself runs in.
+    pub outer_tests: Vec<TestName>,
 }
 
 impl Runner<'_> {
@@ -89,7 +92,7 @@ impl Runner<'_> {
             );
         }
         let results = results_path.map(|path| Results::read(path, modified));
-        Ok(Run { verdict, reports, results, lacks_report })
+        Ok(Run { verdict, reports, results, lacks_report, outer_tests: self.settings.outer_tests.clone() })
     }
 
     /// Labels and deletes recordings, or leaves that to the next upload during an outage.

@@ -31,7 +31,7 @@ pub struct Summary<'a> {
     /// The [tests](#test), those with the most failures first.
     pub tests: Vec<TestView>,
     /// The guests. Each has `recording`, `id`, `state`, `exit_code`, `instructions`, `notes`, `problems`, `test`, `outcome`,
-    /// `kept` and `run`.
+    /// `kept`, `in_trash` and `run`.
     pub guests: &'a [GuestView],
     /// The doubts about the results, such as a problem with the file of `--results`.
     pub warnings: &'a [String],
@@ -126,6 +126,12 @@ impl Summary<'_> {
         let kept = self.kept().count();
         let deleted = if kept < count { format!(", and kept {kept} (--keep fail)") } else { String::new() };
         let headline = format!("{headline}{deleted}, with the label {}", plain(&self.selector));
+        let headline = match self.guests.iter().filter(|view| view.in_trash).count() {
+            0 => headline,
+            count => {
+                format!("{headline}; moved {count} to the trash (see `heddle get recordings --deleted`)")
+            }
+        };
         if self.arguments.repeat.is_some() {
             return headline;
         }

@@ -53,6 +53,8 @@ pub struct GuestView {
     pub outcome: Option<&'static str>,
     /// False if `--keep fail` deleted the recording.
     pub kept: bool,
+    /// Whether it went to the trash, because its run failed.
+    pub in_trash: bool,
     /// The number of the run, or `null` for a run that is not counted.
     pub run: Option<u32>,
 }
@@ -143,10 +145,7 @@ impl Tally {
             self.tests.entry(None).and_modify(|view| view.runs = self.runs);
         }
         let add = |((report, judged), role): ((Report, JudgedGuest), Role)| {
-            // Without a report, a guest of a failed command may be at fault although it exited with 0.
-            let is_good =
-                judged.outcome == Some(RunOutcome::Passed) && !(judgement.has_failed && judged.is_needed);
-            self.add_guest(report, &judged, role, is_good, id)
+            self.add_guest(report, &judged, role, judgement.has_failed, id)
         };
         reports.into_iter().zip(judgement.guests).zip(roles).filter_map(add).collect()
     }
@@ -160,7 +159,7 @@ impl Tally {
     /// Returns the deletions of the spares that no failure needs. Call this after the last run.
     pub fn release_spares(&mut self) -> Vec<Change> {
         let unneeded = self.roles.values_mut().filter(|role| !role.is_suspect);
-        let release = |spare: Spare| spare.deletion.inspect(|_| self.guests[spare.guest].kept = false);
+        let release = |spare: Spare| spare.deletion.inspect(|change| self.guests[spare.guest].delete(change));
         unneeded.flat_map(|role| role.spares.drain(..)).filter_map(release).collect()
     }
 
@@ -193,7 +192,7 @@ impl Tally {
         report: Report,
         judged: &JudgedGuest,
         role: Role,
-        is_good: bool,
+        has_run_failed: bool,
         run: Option<RunId>,
     ) -> Option<Change> {
         let position = self.guests.len();
@@ -202,6 +201,7 @@ impl Tally {
             guest: report.guest,
             outcome: None,
             kept: false,
+            in_trash: false,
             run: run.map(|run| run.number),
         });
         view.kept = view.guest.id.is_some();
@@ -209,20 +209,30 @@ impl Tally {
         let id = view.guest.id.filter(|_| view.guest.has_ended())?;
         view.outcome = judged.outcome.map(RunOutcome::as_str);
         let change = |action| Change { id, token: report.token, action };
-        // A series is a search for failures, including those that its harness overlooks.
-        let is_needed = judged.is_needed || (self.keeps_spares && judged.outcome == Some(RunOutcome::Failed));
-        let deletion = (self.keep == KeepRecordings::Fail && !is_needed).then(|| change(Action::Delete));
+        let labels = end_labels(judged.outcome, judged.failure.as_ref());
+        let is_needed = judged.is_needed;
+        // A guest that a failed run needs may be at fault, although it exited with 0 or its own test passed.
+        let is_good = judged.outcome == Some(RunOutcome::Passed) && !(has_run_failed && is_needed);
+        let deletion = (self.keep == KeepRecordings::Fail && !is_needed)
+            .then(|| change(if has_run_failed { Action::Trash(labels.clone()) } else { Action::Delete }));
         let role = self.roles.entry(role).or_default();
         role.is_suspect |= is_needed && !is_good;
         role.has_variety |=
             *role.instructions.get_or_insert(view.guest.instructions) != view.guest.instructions;
         if self.keeps_spares && is_good && !report.is_lost && role.spares.len() < SPARES {
             role.spares.push(Spare { id, guest: position, deletion });
-        } else if deletion.is_some() {
-            view.kept = false;
-            return deletion;
+        } else if let Some(deletion) = deletion {
+            view.delete(&deletion);
+            return Some(deletion);
         }
-        Some(change(end_labels(judged.outcome, judged.failure.as_ref())))
+        Some(change(Action::Label(labels)))
+    }
+}
+
+impl GuestView {
+    fn delete(&mut self, deletion: &Change) {
+        self.kept = false;
+        self.in_trash = matches!(deletion.action, Action::Trash(_));
     }
 }
 

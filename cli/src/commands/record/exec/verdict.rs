@@ -1,6 +1,7 @@
 //! Derives the result of each guest of `heddle exec` from the end of its command. This module does no I/O.
 
 use crate::stand_in::report::{End, Report};
+use heddle_node::control::console::CRASHED;
 use heddle_proto::run::{RunFailure, RunOutcome};
 use rustix::process::Signal;
 use std::process::ExitStatus;
@@ -53,11 +54,17 @@ impl Verdict {
                 End::Failed if self.has_passed() => {
                     return Some(RunFailure::new(GUEST_FAILED));
                 }
+                End::Crash if self.has_passed() => {
+                    return Some(RunFailure::new(CRASHED));
+                }
+                End::WithoutCode if self.has_passed() && self.is_qemu => {
+                    return Some(RunFailure::new("the guest was stopped or reset, and no harness judged it"));
+                }
                 _ if self.has_passed() => return None,
                 End::DebugExit if self.is_qemu => return None,
                 End::DebugExit => true,
                 End::Exited => !is_explained,
-                End::WithoutCode | End::Failed => false,
+                End::WithoutCode | End::Crash | End::Failed => false,
             };
             Some(RunFailure { has_unreliable_exit_code, ..RunFailure::new(self.reason()) })
         };
@@ -72,6 +79,7 @@ impl Verdict {
             Some(failure) if report.end == End::Exited && !failure.has_unreliable_exit_code => {
                 Some(RunOutcome::Passed)
             }
+            Some(_) if report.end != End::Failed && self.has_passed() => None,
             Some(_) => Some(RunOutcome::Failed),
         }
     }

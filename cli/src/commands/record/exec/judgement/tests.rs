@@ -61,6 +61,7 @@ fn run(harness: fn(&str, &str) -> TestName, guests: &str, tests: &str, code: i32
         reports: guests.split_whitespace().map(guest).collect(),
         results: (!tests.is_empty()).then(|| Results::parse(&format!("<testsuite>{cases}</testsuite>"))),
         lacks_report: false,
+        outer_tests: vec![],
     }
 }
 
@@ -76,30 +77,31 @@ fn letters(run: &Run) -> String {
 #[test]
 fn pytest_guest_is_deleted_only_if_it_served_passing_tests_alone() {
     for (case, guests, tests, code, expected) in [
-        ("own guests", "a:0-2 b:3-5 c:6-8", "a:3 b:3! c:3", 1, "pFp"),
+        ("own guests", "a:0-2 b:3-5 c:6-8", "a:3 b:3! c:3", 1, "PFp"),
         ("shared", "a:0-8", "a:3 b:3! c:3", 1, "F"),
         ("shared, but started late in a long test", "a:7-9", "a:8 b:1!", 1, "U"),
-        ("shared by another module", "a:0-5 c:6-11", "a:3 b:3 c:3 d:3!", 1, "pF"),
-        ("own fixtures", "a:0-2@f b:3-5@f c:6-8@f", "a:3 b:3! c:3", 1, "pFp"),
+        ("shared by another module", "a:0-5 c:6-11", "a:3 b:3 c:3 d:3!", 1, "PF"),
+        ("own fixtures", "a:0-2@f b:3-5@f c:6-8@f", "a:3 b:3! c:3", 1, "PFp"),
         ("shared after the failure", "b:3-8 d:9-10", "a:3! b:3 c:3 d:3", 1, "pp"),
         ("shared until the harness may have broken off", "b:3-8", "a:3! b:3", 1, "U"),
         ("two shared", "a:0-9@f b:3-9@f", "a:3 b:3 c:3!", 1, "UU"),
         ("a fixture passes on a result", "a:0-2@f b:3-5", "a:3 b:3 c:1!", 1, "UU"),
-        ("a fixture before a shared one", "a:0-2@f b:3-8@f", "a:3 b:3 c:3!", 1, "pF"),
+        ("a fixture before a shared one", "a:0-2@f b:3-8@f", "a:3 b:3 c:3!", 1, "PF"),
         ("shared, late and restarted", "a:7-9@f b:9-10", "a:8 b:3!", 1, "UF"),
         ("unnamed and retried", ":0-2 :3-5", "a:3 a:3", 0, "UU"),
         ("shared beside an own guest", "a:0-8 b:3-5", "a:3 b:3! c:3", 1, "UF"),
         ("shared, late, beside an own guest", "a:7-10 b:8-9", "a:8 b:2!", 1, "UF"),
         ("shared and restarted", "a:0-4 b:4-5", "a:3 b:3!", 1, "UF"),
-        ("workers", "a:0-2@0 b:1-3@1 c:3-5@0", "a:3 b:3! c:3", 1, "pFp"),
+        ("workers", "a:0-2@0 b:1-3@1 c:3-5@0", "a:3 b:3! c:3", 1, "PFp"),
         ("another worker's guest ends nothing", "a:7-9@0 c:9-10@1", "a:8 c:3 b:1!", 1, "UU"),
         ("shared by the workers", "b:0-8@1", "a:3! b:3", 1, "F"),
         ("the harness broke off", "a:0-2 b:3-8", "a:3 b:3", 2, "pU"),
-        ("the harness hides the failure", "a:0-2 b:3-5 :6-7", "a:3 b:3!", 0, "pFU"),
+        ("the harness hides the failure", "a:0-2 b:3-5 :6-7", "a:3 b:3!", 0, "PFU"),
         ("retried", "a:0-2 a:3-5 b:6-8", "a:3 a:3 b:3", 0, "UUp"),
         ("not in the report", "a:0-2 b:3-5", "a:3", 0, "pP"),
         ("skipped", "a:0-2 b:3-5", "a:3? b:3", 0, "up"),
         ("skipped beside a failure", "a:0-2 b:3-5", "a:3? b:3!", 1, "UF"),
+        ("beside a failure", "a:0-4@0 b:1-3@1 c:5-6@0", "a:5! b:3 c:3", 1, "FPp"),
         ("no report", "a:0-2 b:3-5", "", 1, "FF"),
     ] {
         assert_eq!(letters(&run(pytest, guests, tests, code)), expected, "{case}");
@@ -108,10 +110,10 @@ fn pytest_guest_is_deleted_only_if_it_served_passing_tests_alone() {
 
 #[test]
 fn guests_of_other_harnesses_are_judged_by_their_attempts_and_lifetimes() {
-    assert_eq!(letters(&run(nextest, "a:0-2@1 b:0-2@1 b:3-5@2", "a:3 b:3~", 0)), "pFp");
+    assert_eq!(letters(&run(nextest, "a:0-2@1 b:0-2@1 b:3-5@2", "a:3 b:3~", 0)), "PFP");
     assert_eq!(letters(&run(nextest, "b:0-2 b:3-5", "b:3~", 0)), "UU");
-    assert_eq!(letters(&run(nextest, "a:0-2@1 b:0-9@1", "a:3 b:3 c:3!", 100)), "pF");
-    assert_eq!(letters(&run(other, "a:0-2 b:3-5 c:6-8", "a: b:! c:", 1)), "pFp");
+    assert_eq!(letters(&run(nextest, "a:0-2@1 b:0-9@1", "a:3 b:3 c:3!", 100)), "PF");
+    assert_eq!(letters(&run(other, "a:0-2 b:3-5 c:6-8", "a: b:! c:", 1)), "PFp");
     assert_eq!(letters(&run(other, "a:8-11 b:10-12", "a:10 b:3!", 1)), "UF");
     assert_eq!(letters(&run(other, "a:0-8 b:3-5", "a: b:!", 1)), "UF");
     assert_eq!(letters(&run(other, "a:0-2", "b:! a:", 1)), "U");
@@ -172,8 +174,8 @@ fn guest_that_a_fixture_ran_to_its_end_is_kept_beside_a_shared_one() {
 }
 
 #[test]
-fn guest_that_a_fixture_ran_to_its_end_is_kept_unless_the_failed_test_has_such_a_fixture() {
-    for (guests, expected) in [("a:0-2@f b:3-5 c:6-8", "UpF"), ("a:0-2@f b:3-5 c:6-8@f", "ppF")] {
+fn guest_that_a_fixture_ran_to_its_end_is_kept_for_a_later_failure() {
+    for (guests, expected) in [("a:0-2@f b:3-5 c:6-8", "UPF"), ("a:0-2@f b:3-5 c:6-8@f", "PPF")] {
         let mut run = run(pytest, guests, "a:3 b:3 c:3!", 1);
         run.reports[0].end = End::Exited;
         assert_eq!(letters(&run), expected, "{guests}");
@@ -188,9 +190,63 @@ fn failure_that_the_command_hides_is_kept_and_never_counts_as_a_pass() {
     let judgement = Judgement::new(&run, &mut BTreeSet::new());
     tally.add(run.reports, judgement, Some(RunId { number: 1, chaos_seed: None }));
     tally.release_spares();
-    assert_eq!(Vec::from_iter(tally.guests().iter().map(|guest| guest.kept)), [false, true, true, true]);
+    assert_eq!(Vec::from_iter(tally.guests().iter().map(|guest| guest.kept)), [true, true, true, true]);
     let rates = tally.tests().into_iter().map(|test| format!("{} {}", test.test.unwrap(), test.failed));
     assert_eq!(Vec::from_iter(rates), ["t b 1", "t a 0"]);
+}
+
+#[test]
+fn guest_of_a_retry_that_the_report_hides_is_kept_without_an_outcome() {
+    for (case, second_name, first_end, tests, expected) in [
+        ("the first guest failed", "other", End::Failed, "z:3 a:9 b:3", "PUpp"),
+        ("the same guest again", "fw", End::Exited, "z:3 a:9 b:3", "pUpp"),
+        ("too long for one attempt", "other", End::Exited, "z:3 a:3 b:3", "pUpp"),
+        ("two guests of one attempt", "other", End::Exited, "z:3 a:9 b:3", "pPpp"),
+        ("the same guest again, without a report", "fw", End::Exited, "", "pUpp"),
+        ("the first guest failed, without a report", "other", End::Failed, "", "PFpp"),
+    ] {
+        let mut run = run(other, "z:0-2 a:3-5 a:6-8 b:9-11", tests, 0);
+        run.reports[1].end = first_end;
+        run.reports[2].base_name = second_name.into();
+        assert_eq!(letters(&run), expected, "{case}");
+    }
+}
+
+#[test]
+fn guest_that_failed_or_that_nothing_judged_is_kept_although_the_command_passed() {
+    for (end, tests, expected) in [
+        (End::Failed, "", "pF"),
+        (End::Failed, "a:3 b:3", "pP"),
+        (End::Crash, "", "pU"),
+        (End::Crash, "a:3 b:3", "pU"),
+    ] {
+        let mut run = run(other, "a:0-2 b:3-5", tests, 0);
+        run.reports[1].end = end;
+        assert_eq!(letters(&run), expected);
+    }
+    let mut alone = run(other, ":0-2", "", 0);
+    alone.verdict.is_qemu = true;
+    assert_eq!(letters(&alone), "U");
+}
+
+#[test]
+fn only_a_run_that_passed_erases_recordings() {
+    let mut tally = Tally::new(KeepRecordings::Fail, false);
+    for (tests, code, expected) in [
+        ("a:3 b:3", 0, "erase erase"),
+        ("a:3! b:3", 1, "keep trash"),
+        ("a:3! b:3", 0, "keep trash"),
+        ("a:3 b:3", 0, "erase erase"),
+    ] {
+        let run = run(pytest, "a:0-2 b:3-5", tests, code);
+        let judgement = Judgement::new(&run, &mut BTreeSet::new());
+        let words = tally.add(run.reports, judgement, None).into_iter().map(|change| match change.action {
+            Action::Label(_) => "keep",
+            Action::Trash(_) => "trash",
+            Action::Delete => "erase",
+        });
+        assert_eq!(Vec::from_iter(words).join(" "), expected, "{tests}");
+    }
 }
 
 #[test]
@@ -231,7 +287,7 @@ fn series_keeps_the_failures_and_two_passes_of_their_guest() {
     deleted.extend(tally.release_spares());
     deleted.retain(|change| matches!(change.action, Action::Delete));
     let kept = Vec::from_iter((0..10).filter(|at| deleted.iter().all(|change| change.id != ids[*at])));
-    assert_eq!(kept, [1, 3, 5, 9]);
+    assert_eq!(kept, [0, 1, 2, 3, 4, 5, 8, 9]);
     assert_eq!(kept, Vec::from_iter((0..10).filter(|at| tally.guests()[*at].kept)));
     let tests = tally.tests();
     let rates =
