@@ -135,7 +135,8 @@ async fn exec_ends_during_an_outage_and_leaves_the_rest_for_import() {
     let mut running = vec![];
     for (name, option, code) in cases {
         let mut command = p.command();
-        command.args(["exec", option, "-o", "json"]);
+        // `env` stands for a harness, without which a guest that is quit has no outcome.
+        command.args(["exec", option, "-o", "json", "env"]);
         running.push((guest.run_on_qemu(command, &["-name", name]), code));
     }
     until("all guests to run", async || {

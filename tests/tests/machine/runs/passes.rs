@@ -225,7 +225,15 @@ fn build_guests(bench: &Bench) {
             dir,
             &format!(".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: {code}\n1: hlt; jmp 1b\n"),
         );
-        std::fs::rename(dir.join("k.elf"), dir.join(name)).unwrap();
+        // Without `-n`, the ELF header would be loaded over the BIOS, which then cannot boot again after a reset.
+        run(
+            Command::new("ld")
+                .args("-m elf_i386 -n -Ttext 0x100000 k.o -o".split(' '))
+                .arg(name)
+                .current_dir(dir),
+            b"",
+        )
+        .expect(0);
     }
 }
 
