@@ -36,9 +36,9 @@ pub async fn compare(
     let has_passed = run.supervised.failure.is_none();
     let transcript = read_transcript(runner, original, run).await?;
     // A guest may report its result on any port. Only on the console is it known where a stopped run ends.
-    let has_other_ports = |run: &Transcript| run.all_output().len() > run.console.len();
+    let has_other_ports = |run: &Transcript| run.all_output_bytes() > run.console.len();
     let is_logged =
-        |run: &Transcript| run.final_state.is_some() && run.all_output().len() >= run.console.len();
+        |run: &Transcript| run.final_state.is_some() && run.all_output_bytes() >= run.console.len();
     let compares_ports = original.transcript.end == End::ByGuest
         && runner.options.until.is_none()
         && (has_other_ports(&original.transcript)

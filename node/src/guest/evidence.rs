@@ -78,7 +78,7 @@ impl Evidence {
     pub fn needs_console(self, options: &RunOptions) -> bool {
         match self {
             Evidence::UntilText | Evidence::ExitCode => false,
-            Evidence::PowerOff => options.fail_on.is_empty() && !options.defines_success(),
+            Evidence::PowerOff => !has_criteria(options),
             Evidence::LastLine => true,
         }
     }
@@ -87,6 +87,11 @@ impl Evidence {
     pub fn advice(self) -> &'static str {
         if self == Evidence::LastLine { USE_UNTIL } else { DEFINE_SUCCESS }
     }
+}
+
+/// Returns whether the user has defined success or failure.
+fn has_criteria(options: &RunOptions) -> bool {
+    options.defines_success() || !options.fail_on.is_empty()
 }
 
 impl Expectation {
@@ -102,8 +107,8 @@ impl Expectation {
 
     /// Returns whether the exit code of a rerun with these options says nothing about its success.
     pub fn distrusts_exit_code(&self, options: &RunOptions) -> bool {
-        let has_criteria = options.defines_success() || !options.fail_on.is_empty();
-        !has_criteria && self.failure.as_ref().is_some_and(|failure| failure.has_unreliable_exit_code)
+        !has_criteria(options)
+            && self.failure.as_ref().is_some_and(|failure| failure.has_unreliable_exit_code)
     }
 
     fn find_evidence(&self, run: RerunEnd<'_>, masks: &Masks) -> Result<Evidence, Failure> {

@@ -122,8 +122,7 @@ impl Original {
         let factor = if self.expectation.is_unfinished { UNFINISHED_BUDGET_FACTOR } else { BUDGET_FACTOR };
         let budget = self.transcript.instructions.saturating_mul(factor).max(BUDGET_MIN);
         options.max_instructions.get_or_insert(budget);
-        let has_own_messages = !options.fail_on.is_empty();
-        if !has_own_messages {
+        if options.fail_on.is_empty() {
             // A run that was meant to end at a panic, as a kernel without a root file system does, has not failed.
             let last_line = self.transcript.console.rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
             let last_line = String::from_utf8_lossy(last_line);
@@ -135,12 +134,13 @@ impl Original {
             };
             options.fail_on =
                 FAILURES.into_iter().filter(|message| !is_expected(message)).map(Into::into).collect();
+        } else {
+            // A user's own messages add to those of Linux, except for any that a good run prints.
+            let console = String::from_utf8_lossy(&self.transcript.console);
+            let is_routine = |message: &&str| self.expectation.failure.is_none() && console.contains(message);
+            let added = FAILURES.into_iter().filter(|message| !is_routine(message));
+            options.fail_on.extend(added.map(String::from));
         }
-        // A user's own messages add to those of Linux, except for any that a good run prints.
-        let console = String::from_utf8_lossy(&self.transcript.console);
-        let is_routine = |message: &&str| self.expectation.failure.is_none() && console.contains(message);
-        let added = FAILURES.into_iter().filter(|message| has_own_messages && !is_routine(message));
-        options.fail_on.extend(added.map(String::from));
         let has_time_limit = options.stall_seconds.or(options.timeout_seconds).is_some();
         let idle_timeout = (!has_time_limit).then(|| IDLE_TIMEOUT_MIN + 2 * self.transcript.duration);
         let original_lines = self.transcript.console.iter().filter(|byte| **byte == b'\n').count();

@@ -177,8 +177,13 @@ impl Transcript {
         Vec::from_iter(self.ports.iter().map(|(_, bytes)| &bytes[..])).join(&b'\n')
     }
 
-    /// Returns whether the guest's last instruction can have been a semihosting request to exit. Before QEMU 8.2, only the
-    /// request's number tells that from the use of RISC-V's test finisher.
+    /// Returns the length of [`Transcript::all_output`].
+    pub fn all_output_bytes(&self) -> usize {
+        self.ports.iter().map(|(_, bytes)| bytes.len() + 1).sum::<usize>().saturating_sub(1)
+    }
+
+    /// Returns whether the guest's last instruction can have been a semihosting request to exit. In older QEMUs, RISC-V's test
+    /// finisher exits in the same way, so this looks for the number of such a request in the register a0.
     pub fn may_end_with_exit_request(&self) -> bool {
         let mut words = self.final_state.as_deref().unwrap_or_default().split_whitespace();
         let mut requests =
