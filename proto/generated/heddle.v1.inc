@@ -4035,6 +4035,9 @@ pub struct SubmitRequest {
     /// For a hunt: skip the spans that end before this instruction count.
     #[prost(uint64, tag = "11")]
     pub from_icount: u64,
+    /// With `against`: the comparisons that a match may lack if they are impossible.
+    #[prost(enumeration = "Comparison", repeated, tag = "12")]
+    pub waived: ::prost::alloc::vec::Vec<i32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SubmitReply {
@@ -4076,6 +4079,9 @@ pub struct BatchPlan {
     /// number of divergences for which to find the first differing instruction (20 if the field is empty).
     #[prost(bytes = "bytes", tag = "10")]
     pub guest: ::prost::bytes::Bytes,
+    /// For replays and hunts: as in `SubmitRequest`.
+    #[prost(enumeration = "Comparison", repeated, tag = "11")]
+    pub waived: ::prost::alloc::vec::Vec<i32>,
 }
 /// One recording of a batch.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4653,6 +4659,46 @@ pub struct IndexConsoleRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IndexConsoleReply {}
+/// A comparison that a candidate emulator must pass. If it is impossible for a recording, the job is inconclusive,
+/// unless the request waives the comparison. A waiver never hides a divergence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Comparison {
+    Unspecified = 0,
+    Output = 1,
+    Packets = 2,
+    Disks = 3,
+    Folders = 4,
+    Timers = 5,
+}
+impl Comparison {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "COMPARISON_UNSPECIFIED",
+            Self::Output => "COMPARISON_OUTPUT",
+            Self::Packets => "COMPARISON_PACKETS",
+            Self::Disks => "COMPARISON_DISKS",
+            Self::Folders => "COMPARISON_FOLDERS",
+            Self::Timers => "COMPARISON_TIMERS",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "COMPARISON_UNSPECIFIED" => Some(Self::Unspecified),
+            "COMPARISON_OUTPUT" => Some(Self::Output),
+            "COMPARISON_PACKETS" => Some(Self::Packets),
+            "COMPARISON_DISKS" => Some(Self::Disks),
+            "COMPARISON_FOLDERS" => Some(Self::Folders),
+            "COMPARISON_TIMERS" => Some(Self::Timers),
+            _ => None,
+        }
+    }
+}
 /// Generated client implementations.
 pub mod coordinator_client {
     #![allow(

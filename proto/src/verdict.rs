@@ -1,5 +1,7 @@
 //! Verdicts, which describe how a replay ended. A divergence is a result, not an error.
 
+mod comparison;
+
 use crate::archive::Archived;
 use crate::manifest::Image;
 use crate::run::Recorded;
@@ -7,6 +9,8 @@ use crate::{Hash, Position, RecordingId, Role};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
+
+pub use comparison::{Comparison, UnknownComparison, Waivers};
 
 const SUBSTITUTE_MARK: &str = "; replayed on the substitute ";
 /// The start of [`Side::what`] if the emulator has crashed.
@@ -24,50 +28,6 @@ pub(crate) fn not_compared_in(text: &str) -> impl Iterator<Item = &str> {
 /// Returns the remark on a result that the QEMU build `substitute` has produced in place of `recorded`.
 pub fn substitute_remark(recorded: &str, substitute: &str) -> String {
     format!("{recorded}, which made the recording, is not installed, so {substitute} ran in its place")
-}
-
-/// A comparison that a candidate emulator must pass, unless it is impossible and the user has waived it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Comparison {
-    /// What the guest writes to its consoles.
-    Output,
-    /// The network packets that the guest sends.
-    Packets,
-    /// The guest's disk writes, discards and flushes.
-    Disks,
-    /// The guest's writes to shared folders.
-    Folders,
-    /// The times at which timers are due.
-    Timers,
-}
-
-impl Comparison {
-    /// All comparisons.
-    pub const ALL: [Comparison; 5] =
-        [Comparison::Output, Comparison::Packets, Comparison::Disks, Comparison::Folders, Comparison::Timers];
-
-    /// Returns the name by which a user waives this comparison.
-    pub fn name(self) -> &'static str {
-        match self {
-            Comparison::Output => "output",
-            Comparison::Packets => "packets",
-            Comparison::Disks => "disks",
-            Comparison::Folders => "folders",
-            Comparison::Timers => "timers",
-        }
-    }
-
-    /// Returns the item that [`Verdict::not_compared`] lists if this comparison was impossible.
-    pub fn item(self) -> &'static str {
-        match self {
-            Comparison::Output => "output",
-            Comparison::Packets => "sent packets",
-            Comparison::Disks => "disk writes",
-            Comparison::Folders => "writes to shared folders",
-            Comparison::Timers => "timers",
-        }
-    }
 }
 
 /// The outcome of a replay, with statistics on what was checked.

@@ -91,10 +91,11 @@ pub enum NotRetryable {
     GuestDeleted(String),
 }
 
-/// Returns the plan of a new batch that performs the same operation as `old`. Only the scheduling options of `work` are
-/// used.
+/// Returns the plan of a new batch that performs the same operation as `old`, with the same waivers. Only the scheduling
+/// options of `work` are used.
 pub fn retry_plan(old: &v1::BatchRow, work: &Work) -> Result<v1::BatchPlan, NotRetryable> {
-    let v1::BatchPlan { id, kind, snapshots, spans, guest, .. } = old.plan.clone().unwrap_or_default();
+    let v1::BatchPlan { id, kind, snapshots, spans, guest, waived, .. } =
+        old.plan.clone().unwrap_or_default();
     if !is_over(old) {
         return Err(NotRetryable::Running(id));
     }
@@ -108,7 +109,7 @@ pub fn retry_plan(old: &v1::BatchRow, work: &Work) -> Result<v1::BatchPlan, NotR
     {
         return Err(NotRetryable::GuestDeleted(id));
     }
-    Ok(v1::BatchPlan { kind, snapshots, spans, guest, ..work.batch_plan(format!("batch={id}")) })
+    Ok(v1::BatchPlan { kind, snapshots, spans, guest, waived, ..work.batch_plan(format!("batch={id}")) })
 }
 
 /// Returns the id of a batch's job. Jobs are numbered from 0.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use heddle_proto::archive::{ARCHIVER, ArchiveStep, MAINTAINER, Maintenance};
 use heddle_proto::finding::ReplayOptions;
 use heddle_proto::run::{RunPlan, files_key};
-use heddle_proto::verdict::Overrides;
+use heddle_proto::verdict::{Overrides, Waivers};
 use heddle_proto::wire::{JobKind, RecordingState};
 use heddle_proto::{RecordingId, v1};
 
@@ -62,12 +62,14 @@ pub struct Work {
     pub slots: u32,
     /// The number of failed or diverged jobs after which a batch is cancelled, or 0 for no limit.
     pub max_failures: u32,
+    /// For a replay or hunt, the comparisons that a candidate emulator may lack and still match, if they are impossible.
+    pub waived: Waivers,
 }
 
 impl Work {
-    /// Creates work with no user, the default priority and no limits.
+    /// Creates work with no user, the default priority, no limits and no waivers.
     pub fn new(spec: JobSpec) -> Work {
-        Work { spec, user: String::new(), priority: 0, slots: 0, max_failures: 0 }
+        Work { spec, user: String::new(), priority: 0, slots: 0, max_failures: 0, waived: Waivers::default() }
     }
 
     /// Returns a request to perform the work on one recording.
@@ -82,6 +84,7 @@ impl Work {
             against: recording.resolve_build(against).unwrap_or_default(),
             user: self.user.clone(),
             priority: self.priority,
+            waived: self.waived.to_wire(),
             ..Default::default()
         };
         let batch_of_one =
@@ -123,6 +126,7 @@ impl Work {
             priority: self.priority,
             slots: self.slots,
             failures: self.max_failures,
+            waived: self.waived.to_wire(),
             ..Default::default()
         };
         match &self.spec {

@@ -306,7 +306,9 @@ impl Scheduler {
         if job.has_faulty_start() {
             self.serial.push(job.recording);
         }
+        // Selectors use the stored result to skip recordings, also for users who have waived nothing.
         if job.kind == JobKind::Replay
+            && !job.is_waived_match()
             && let Ok(outcome @ (JobOutcome::Match | JobOutcome::Diverged)) = job.outcome.parse()
         {
             let elapsed_us: u64 = job.tasks.iter().map(|task| task.elapsed_us).sum();

@@ -30,6 +30,7 @@ fn scheduler_for_build(build: &str, kind: JobKind, spans: u64) -> Scheduler {
         recording: RecordingId::default(),
         build: build.into(),
         against: build.into(),
+        waived: Default::default(),
         side_b: vec![],
         snapshots: 0,
         state: JobState::Running,

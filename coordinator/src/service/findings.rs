@@ -10,10 +10,11 @@ use super::stored_notes::{NOTE_BYTES_MAX, read_row, row_key};
 use super::stored_recordings::read_recordings;
 use crate::findings::{Analysis, Baseline, Hunt, Replay};
 use crate::work::job::Job;
+use crate::work::summary::found_no_divergence;
 use heddle_coordinator_client::Recording;
 use heddle_link::caller::Caller;
 use heddle_proto::finding::{Finding, ReplayOptions};
-use heddle_proto::report::{JobResult, ReplayReport};
+use heddle_proto::report::{HuntResult, JobResult, ReplayReport};
 use heddle_proto::v1;
 use heddle_proto::wire::{BatchState, JobKind, JobOutcome, JobState, notes};
 use heddle_store::StoreClient;
@@ -29,7 +30,9 @@ pub(super) fn hunt_id(replay_job: &str, from_icount: u64) -> String {
 
 /// Adds the result of a hunt's job to the analysis, unless the job is still running or has failed.
 pub(super) fn apply_hunt(analysis: &mut Analysis, hunt: &Hunt, job: Option<Job>) {
-    if let Some(Job { result: JobResult::Hunt { hunted, .. }, outcome, .. }) = job
+    if job.as_ref().is_some_and(found_no_divergence) {
+        analysis.apply_hunt(hunt, JobOutcome::Match, &HuntResult::default());
+    } else if let Some(Job { result: JobResult::Hunt { hunted, .. }, outcome, .. }) = job
         && let Ok(outcome) = outcome.parse()
     {
         analysis.apply_hunt(hunt, outcome, &hunted);
@@ -92,7 +95,7 @@ impl Findings {
         Ok(Analysis::new(replays, &baseline))
     }
 
-    /// Returns all replays of the batch that diverged. Also returns one replay that matched, if there is one,
+    /// Returns all replays of the batch that diverged. Also returns one replay that did not, if there is one,
     /// for each combination of the build that recorded and the build that replayed.
     async fn stored_replays(&self, batch: &str, scope: &Scope) -> Result<Vec<Replay>, Status> {
         let mut replays = vec![];
@@ -103,10 +106,12 @@ impl Findings {
             let Some((last, _)) = rows.last() else { return Ok(replays) };
             next_row = last + 1;
             let jobs = rows.into_iter().flat_map(|(_, jobs)| jobs).flatten();
-            for job in jobs.filter(|job| job.state == JobState::Done && in_scope(scope, job.recording)) {
-                if job.outcome == JobOutcome::Match
-                    && !matched_builds.insert((job.build.clone(), job.against.clone()))
-                {
+            for job in jobs.filter(|job| in_scope(scope, job.recording)) {
+                let is_wanted = match found_no_divergence(&job) {
+                    true => matched_builds.insert((job.build.clone(), job.against.clone())),
+                    false => job.state == JobState::Done,
+                };
+                if !is_wanted {
                     continue;
                 }
                 let Ok(report) = ReplayReport::from_job(&job_row(&job), 0.0) else { continue };

@@ -142,7 +142,13 @@ mod tests {
 
     fn job(spans: usize) -> Job {
         let spec = JobSpec::Replay { spans: None };
-        let submission = Submission { spec, batch: String::new(), user: String::new(), priority: 0 };
+        let submission = Submission {
+            spec,
+            batch: String::new(),
+            user: String::new(),
+            priority: 0,
+            waived: Default::default(),
+        };
         Job::new("j".into(), &submission, Target::default(), vec![task(); spans], 1)
     }
 

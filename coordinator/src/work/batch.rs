@@ -12,7 +12,7 @@
 use crate::work::job::{Job, Target, Task};
 use crate::work::keep;
 use crate::work::plan::{self, Limits};
-use crate::work::spec::{JobSpec, Submission};
+use crate::work::spec::{InvalidSpec, JobSpec, Submission};
 use crate::work::summary::Summary;
 use heddle_proto::compress::{compress, decompress};
 use heddle_proto::run::{GuestPlan, Keep};
@@ -123,6 +123,9 @@ pub enum InvalidBatch {
     /// The job kind is unknown, perhaps because the client is newer than this coordinator.
     #[error("unknown job kind {0:?}; the coordinator may be older than the client")]
     Kind(String),
+    /// Another setting of the plan is invalid.
+    #[error(transparent)]
+    Plan(InvalidSpec),
     /// An entry has an invalid recording id or build index.
     #[error("entry {0} of the batch has an invalid recording id or build index")]
     Entry(usize),
@@ -148,7 +151,10 @@ impl Batch {
     pub fn new(requests: &[v1::BatchRequest], created_unix_ms: u64) -> Result<Batch, InvalidBatch> {
         let mut plan = requests.first().and_then(|first| first.plan.clone()).ok_or(InvalidBatch::NoPlan)?;
         let keep = keep::take_policy(&mut plan);
-        let submission = Submission::from_plan(&plan).map_err(|_| InvalidBatch::Kind(plan.kind.clone()))?;
+        let submission = Submission::from_plan(&plan).map_err(|error| match error {
+            InvalidSpec::Kind(_) => InvalidBatch::Kind(plan.kind.clone()),
+            error => InvalidBatch::Plan(error),
+        })?;
         let builds: Vec<String> = requests.iter().flat_map(|part| part.builds.iter().cloned()).collect();
         let entry = |(at, entry): (usize, &v1::BatchEntry)| {
             let is_known = |build: u32| (build as usize) < builds.len();

@@ -11,7 +11,7 @@
 //! The coordinator runs these replays as tasks, and `heddle replay --console` runs them in its own process.
 
 use heddle_proto::report::{Conclusion, Judgement};
-use heddle_proto::verdict::substitute_remark;
+use heddle_proto::verdict::{Comparison, Waivers, substitute_remark};
 use heddle_proto::{Divergence, DivergenceKind, Verdict};
 
 /// The maximum number of verdicts on one span from one emulator.
@@ -134,6 +134,23 @@ pub fn with_substitute(judgement: Judgement, recorded: &str, substitute: &str) -
     match judgement.conclusion {
         Conclusion::Unreplayable => Judgement::missing_emulator(&format!("{remark}, and diverged")),
         _ => judgement.with_remark(&remark),
+    }
+}
+
+/// Returns what `judgement` on a candidate emulator means if its `verdicts` lack a comparison that is not `waived`.
+///
+/// A match becomes inconclusive. A divergence stays one, but accepting it will not make the replay pass.
+pub fn require_comparisons(judgement: Judgement, verdicts: &[Verdict], waived: &Waivers) -> Judgement {
+    let mut missing = Comparison::missing_from(verdicts);
+    missing.retain(|comparison| !waived.contains(*comparison));
+    if missing.is_empty() {
+        return judgement;
+    }
+    let uncompared = Judgement::uncompared(&missing);
+    match judgement.conclusion {
+        Conclusion::Match => judgement.reason.iter().fold(uncompared, |all, remark| all.with_remark(remark)),
+        Conclusion::Diverged => judgement.with_otherwise(&uncompared),
+        Conclusion::Unreplayable | Conclusion::Inconclusive => judgement,
     }
 }
 

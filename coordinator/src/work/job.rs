@@ -7,7 +7,7 @@ use crate::work::confirm::INCONCLUSIVE_RETRIES;
 use crate::work::spec::{JobSpec, Submission};
 use heddle_proto::qemu::{BROUGHT, BUILD_PREFIX, is_other_release};
 use heddle_proto::report::{Explanation, JobResult, Judgement};
-use heddle_proto::verdict::{TaskResult, Verdict};
+use heddle_proto::verdict::{TaskResult, Verdict, Waivers};
 use heddle_proto::wire::Phase;
 pub use heddle_proto::wire::{JobKind, JobState};
 use heddle_proto::{RecordingId, v1};
@@ -44,6 +44,9 @@ pub struct Job {
     pub build: String,
     /// The build to replay with.
     pub against: String,
+    /// The comparisons that a candidate emulator may lack and still match, if they are impossible.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub waived: Waivers,
     /// For a hunt, the files, disks or log that the candidate run uses instead of the recorded ones, as JSON
     /// that the nodes interpret.
     #[serde(default)]
@@ -302,6 +305,7 @@ impl Job {
             recording: target.recording,
             build: target.build,
             against: target.against,
+            waived: submission.waived.clone(),
             side_b,
             snapshots,
             state: JobState::Running,
@@ -325,7 +329,12 @@ impl Job {
 
     /// Returns whether the job uses the build that made the recording and has no overrides.
     pub fn is_unchanged(&self) -> bool {
-        self.against == self.recorded_build() && self.side_b.is_empty()
+        !self.has_candidate() && self.side_b.is_empty()
+    }
+
+    /// Returns whether the job tests another build than the one that made the recording.
+    pub fn has_candidate(&self) -> bool {
+        self.against != self.recorded_build()
     }
 
     /// Returns the emulator build that made the recording.

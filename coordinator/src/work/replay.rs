@@ -7,7 +7,7 @@
 use crate::work::confirm::{self, Confirmation, Step};
 use crate::work::job::{Job, JobKind, JobState, Task, TaskState, Work};
 use heddle_proto::report::{Conclusion, JobResult, Judgement, compared_instructions, compared_share};
-use heddle_proto::verdict::TaskResult;
+use heddle_proto::verdict::{Comparison, TaskResult, Verdict};
 use heddle_proto::wire::{JobOutcome, Phase};
 
 /// The first words of the coverage of a replay on QEMU by a node before release 0.8.0, which compares no output.
@@ -80,15 +80,9 @@ pub fn conclude(job: &mut Job, mut judgement: Judgement) {
     if let Some(substitute) = job.substitute() {
         judgement = confirm::with_substitute(judgement, &job.build, substitute);
     }
-    let mut verdicts =
-        Vec::from_iter(job.tasks[..job.span_count()].iter().filter_map(Task::verdict).cloned());
-    for verdict in &mut verdicts {
-        if EARLIER_COVERAGE.iter().any(|start| verdict.coverage.starts_with(start)) {
-            ["output", "exit code"].into_iter().for_each(|what| verdict.add_not_compared(what));
-            if verdict.role_checked > 0 {
-                verdict.set_roles_only_checked();
-            }
-        }
+    let verdicts = job.span_verdicts();
+    if job.has_candidate() {
+        judgement = confirm::require_comparisons(judgement, &verdicts, &job.waived);
     }
     let judgement = judgement.with_caveats(&verdicts);
     let outcome = match judgement.conclusion {
@@ -203,5 +197,29 @@ impl Job {
     /// Returns the tasks that confirm the divergence of a span, oldest first.
     pub fn confirming(&self, index: usize) -> impl Iterator<Item = &Task> {
         self.tasks.iter().filter(move |task| task.confirms == Some(index))
+    }
+
+    /// Returns whether the job has matched only because of a waiver. Such a match is no evidence for anyone else.
+    pub fn is_waived_match(&self) -> bool {
+        self.outcome == JobOutcome::Match
+            && self.has_candidate()
+            && Comparison::missing_from(&self.span_verdicts())
+                .into_iter()
+                .any(|missing| self.waived.contains(missing))
+    }
+
+    /// Returns the verdicts of the job's spans, including what an older node did not compare.
+    fn span_verdicts(&self) -> Vec<Verdict> {
+        let mut verdicts =
+            Vec::from_iter(self.tasks[..self.span_count()].iter().filter_map(Task::verdict).cloned());
+        for verdict in &mut verdicts {
+            if EARLIER_COVERAGE.iter().any(|start| verdict.coverage.starts_with(start)) {
+                ["output", "exit code"].into_iter().for_each(|what| verdict.add_not_compared(what));
+                if verdict.role_checked > 0 {
+                    verdict.set_roles_only_checked();
+                }
+            }
+        }
+        verdicts
     }
 }

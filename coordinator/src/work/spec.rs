@@ -1,7 +1,7 @@
 //! Describes the work that a client asked for. A single job and a batch use the same description.
 
 use heddle_proto::v1;
-use heddle_proto::verdict::Overrides;
+use heddle_proto::verdict::{Overrides, UnknownComparison, Waivers};
 use heddle_proto::wire::{JobKind, UnknownWord};
 use prost::bytes::Bytes;
 
@@ -50,7 +50,7 @@ pub enum JobSpec {
     },
 }
 
-/// A [`JobSpec`] with the settings that decide when its tasks are leased.
+/// A [`JobSpec`] with the settings that decide when its tasks are leased, and what counts as a match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Submission {
     /// The operation.
@@ -62,6 +62,8 @@ pub struct Submission {
     pub user: String,
     /// Work with a higher priority is leased first.
     pub priority: i32,
+    /// The comparisons that a candidate emulator may lack and still match, if they are impossible.
+    pub waived: Waivers,
 }
 
 /// The reason why a request does not describe valid work.
@@ -85,6 +87,12 @@ pub enum InvalidSpec {
     /// An index job specifies an emulator build, although it must use the build that made the recording.
     #[error("an index job cannot have `against`, because it uses the build that made the recording")]
     IndexAgainst,
+    /// A waived comparison is unknown, perhaps because the client is newer than this coordinator.
+    #[error(transparent)]
+    Comparison(#[from] UnknownComparison),
+    /// A job waives a comparison, but tests no candidate emulator.
+    #[error("`waived` needs `against`, because it applies only to a candidate emulator")]
+    WaiverWithoutCandidate,
     /// A hunt replaces a file in a recording that does not start at power-on.
     #[error("cannot replace a file or disk: the recording has only the last part of the guest's run")]
     NoPowerOn,
@@ -137,16 +145,20 @@ impl Submission {
             JobKind::Index => JobSpec::Index { snapshots: request.snapshots.min(SINGLE_SNAPSHOTS_MAX) },
             kind @ (JobKind::Record | JobKind::Archive) => return Err(InvalidSpec::NeedsBatch(kind)),
         };
+        if !request.waived.is_empty() && request.against.is_empty() {
+            return Err(InvalidSpec::WaiverWithoutCandidate);
+        }
         Ok(Submission {
             spec,
             batch: request.batch.clone(),
             user: request.user.clone(),
             priority: request.priority,
+            waived: Waivers::from_wire(&request.waived)?,
         })
     }
 
-    /// Converts the plan of a batch. Fails if the plan's kind is unknown.
-    pub fn from_plan(plan: &v1::BatchPlan) -> Result<Submission, UnknownWord> {
+    /// Converts the plan of a batch. Fails if the plan's kind or a waived comparison is unknown.
+    pub fn from_plan(plan: &v1::BatchPlan) -> Result<Submission, InvalidSpec> {
         let spec = match plan.kind.parse()? {
             JobKind::Replay => JobSpec::Replay { spans: (plan.spans > 0).then_some(plan.spans) },
             JobKind::Hunt => JobSpec::Hunt {
@@ -159,7 +171,13 @@ impl Submission {
             JobKind::Record => JobSpec::Record { guest: plan.guest.clone() },
             JobKind::Archive => JobSpec::Archive { step: plan.guest.clone() },
         };
-        Ok(Submission { spec, batch: plan.id.clone(), user: plan.user.clone(), priority: plan.priority })
+        Ok(Submission {
+            spec,
+            batch: plan.id.clone(),
+            user: plan.user.clone(),
+            priority: plan.priority,
+            waived: Waivers::from_wire(&plan.waived)?,
+        })
     }
 }
 
@@ -233,5 +251,19 @@ mod tests {
         assert_eq!(error(with_overrides("hunt", vec![b' '; 70_000])), InvalidSpec::OverridesTooLong(70_000));
         assert!(matches!(error(with_overrides("hunt", b"{".into())), InvalidSpec::MalformedOverrides(_)));
         assert!(matches!(error(request("dance")), InvalidSpec::Kind(_)));
+    }
+
+    #[test]
+    fn waivers_need_a_candidate_and_known_comparisons() {
+        let waived = |against: &str, waived| {
+            let request = v1::SubmitRequest { against: against.into(), waived, ..request("replay") };
+            Submission::from_request(&request).map(|submission| submission.waived)
+        };
+        let all = Waivers::from_iter(heddle_proto::verdict::Comparison::ALL);
+        assert_eq!(waived("b", all.to_wire()), Ok(all.clone()));
+        assert_eq!(waived("", all.to_wire()), Err(InvalidSpec::WaiverWithoutCandidate));
+        for unknown in [0, 99] {
+            assert_eq!(waived("b", vec![1, unknown]), Err(UnknownComparison(unknown).into()));
+        }
     }
 }

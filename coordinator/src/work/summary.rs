@@ -19,6 +19,8 @@ pub struct Summary {
     pub recording: RecordingId,
     /// Whether the job ran on another emulator than the recording's own.
     pub is_on_candidate: bool,
+    /// Whether the job matched only because of a waiver.
+    pub is_waived_match: bool,
 }
 
 impl Summary {
@@ -29,6 +31,7 @@ impl Summary {
             number,
             recording: job.recording,
             is_on_candidate: !job.is_unchanged(),
+            is_waived_match: job.is_waived_match(),
         }
     }
 }
@@ -89,6 +92,11 @@ pub fn judgement(job: &Job) -> Option<Judgement> {
         (_, JobKind::Record) => Judgement::from_error(run(job)?.failure.as_ref()?, false),
         _ => job.judgement.clone(),
     }
+}
+
+/// Returns whether a replay or hunt has ended without a divergence, even if a missing comparison kept it from matching.
+pub fn found_no_divergence(job: &Job) -> bool {
+    job.outcome == JobOutcome::Match || judgement(job).is_some_and(|judgement| judgement.is_uncompared())
 }
 
 /// Returns the error of a job that has failed.

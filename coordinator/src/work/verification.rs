@@ -24,7 +24,13 @@ impl Job {
         }
         let spec = JobSpec::Replay { spans: Some(1) };
         let tasks = plan::whole(&spec, instructions.unwrap_or(0));
-        let submission = Submission { spec, batch: String::new(), user: user.into(), priority };
+        let submission = Submission {
+            spec,
+            batch: String::new(),
+            user: user.into(),
+            priority,
+            waived: Default::default(),
+        };
         Job::new(verification::job_id(target.recording), &submission, target, tasks, created_unix_ms)
     }
 

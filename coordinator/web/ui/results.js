@@ -19,10 +19,11 @@ export function batchTitle({ name, kind, selector }) {
 }
 
 /** @param {Batch} batch */
-export function batchFacts({ name, user, against, created_unix_ms: created, ended_unix_ms: ended }) {
+export function batchFacts({ name, user, against, waived, created_unix_ms: created, ended_unix_ms: ended }) {
   const candidate = against !== null && ["against ", h("code", null, against)];
+  const waivers = waived.length > 0 && `waived: ${waived.join(", ")}`;
   const took = ended > 0 && duration((ended - created) / 1000);
-  return facts(candidate, h("code", null, name), user && `by ${user}`, time(created), took);
+  return facts(candidate, waivers, h("code", null, name), user && `by ${user}`, time(created), took);
 }
 
 /**

@@ -41,6 +41,7 @@
  * @property {number} failed
  * @property {number} known
  * @property {string | null} against
+ * @property {string[]} waived
  * @property {string} selector
  * @property {string} user
  * @property {number} created_unix_ms

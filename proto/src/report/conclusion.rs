@@ -8,7 +8,7 @@
 
 use super::JobResult;
 use crate::v1;
-use crate::verdict::{NOT_COMPARED, ROLES_ONLY_CHECKED, Verdict, not_compared_in};
+use crate::verdict::{Comparison, NOT_COMPARED, ROLES_ONLY_CHECKED, Verdict, not_compared_in};
 use crate::wire::{JobKind, JobOutcome};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -19,8 +19,12 @@ use std::fmt;
 const MISSING_EMULATOR: &str = "missing emulator: ";
 /// The start of the reason why a span cannot replay on another release of QEMU.
 const UNADAPTABLE: &str = "cannot adapt the recording to this release of QEMU: ";
+/// The start of the reason why a candidate emulator that did not diverge has not matched either.
+const UNCOMPARED: &str = "the candidate was not fully checked";
 /// The start of the remark on a divergence that another span has a different judgement.
 const OTHER_SPAN: &str = "another span is ";
+/// The start of the remark on a divergence that the replay would not have matched without it.
+const OTHERWISE: &str = "apart from the divergence, the replay is ";
 
 /// The verdict on a replay or hunt. It is finer than the [`JobOutcome`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -74,6 +78,18 @@ impl Judgement {
         Judgement::new(Conclusion::Inconclusive, format!("{UNADAPTABLE}{reason}"))
     }
 
+    /// Creates the judgement on a candidate emulator for which the comparisons `missing` were impossible.
+    pub fn uncompared(missing: &[Comparison]) -> Judgement {
+        let items = Vec::from_iter(missing.iter().map(|comparison| comparison.item())).join(", ");
+        let names = Vec::from_iter(missing.iter().map(|comparison| comparison.name())).join(",");
+        let reason = format!(
+            "{UNCOMPARED}; {NOT_COMPARED}{items}; either a QEMU lacks symbols or the tap, or the recording is from \
+             release 0.8.0 or earlier and its own QEMU is missing or cannot replay it; install the recording's own QEMU, \
+             use a QEMU with symbols, or record again; to pass without comparing, add --waive {names}"
+        );
+        Judgement::new(Conclusion::Inconclusive, reason)
+    }
+
     /// Appends `remark` to the reason.
     pub fn with_remark(self, remark: &str) -> Judgement {
         let reason = self.reason.map_or_else(|| remark.into(), |reason| format!("{reason}; {remark}"));
@@ -85,9 +101,17 @@ impl Judgement {
         self.with_remark(&format!("{OTHER_SPAN}{other}"))
     }
 
-    /// Returns the judgement that [`Judgement::with_other_span`] has appended, followed by any later remarks.
-    pub fn other_span(&self) -> Option<Judgement> {
-        Judgement::from_error(self.reason.as_ref()?.split_once(OTHER_SPAN)?.1, false)
+    /// Appends the judgement that the replay would have without its divergence to the reason.
+    pub fn with_otherwise(self, otherwise: &Judgement) -> Judgement {
+        self.with_remark(&format!("{OTHERWISE}{otherwise}"))
+    }
+
+    /// Returns the judgement that remains if the divergence is accepted, followed by any later remarks. That is the one
+    /// which [`Judgement::with_other_span`] or else [`Judgement::with_otherwise`] has appended.
+    pub fn without_divergence(&self) -> Option<Judgement> {
+        let reason = self.reason.as_ref()?;
+        let (_, rest) = reason.split_once(OTHER_SPAN).or_else(|| reason.split_once(OTHERWISE))?;
+        Judgement::from_error(rest, false)
     }
 
     /// Ends the reason with what one of `verdicts` did not enforce, and for a match with what one did not compare.
@@ -108,7 +132,7 @@ impl Judgement {
         Judgement { reason: (!parts.is_empty()).then(|| parts.join("; ")), ..self }
     }
 
-    /// Returns what a match did not compare.
+    /// Returns what a match did not compare, or the missing comparisons that keep a candidate from matching.
     pub fn not_compared(&self) -> Vec<&str> {
         self.reason.iter().flat_map(|reason| not_compared_in(reason)).collect()
     }
@@ -132,11 +156,19 @@ impl Judgement {
             && self.reason.as_ref().is_some_and(|reason| reason.contains(UNADAPTABLE))
     }
 
+    /// Returns whether the replay is inconclusive only because a [comparison was impossible](Judgement::uncompared).
+    pub fn is_uncompared(&self) -> bool {
+        self.conclusion == Conclusion::Inconclusive
+            && self.reason.as_ref().is_some_and(|reason| reason.starts_with(UNCOMPARED))
+    }
+
     /// Returns whether only another emulator could give a verdict, so that it is useless to try again.
     pub fn needs_other_emulator(&self) -> bool {
         match self.conclusion {
             Conclusion::Unreplayable => true,
-            Conclusion::Inconclusive => self.is_missing_emulator() || self.is_unadaptable(),
+            Conclusion::Inconclusive => {
+                self.is_missing_emulator() || self.is_unadaptable() || self.is_uncompared()
+            }
             Conclusion::Match | Conclusion::Diverged => false,
         }
     }

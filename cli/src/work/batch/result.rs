@@ -49,7 +49,7 @@ pub enum Exemption {
     Flaky,
     /// The emulator is unable to verify this kind of recording.
     Incompatible,
-    /// The findings have been accepted, but another span has no verdict on the candidate. The job has this exit code.
+    /// The findings have been accepted, but the rest of the replay has no verdict on the candidate. The job has this exit code.
     Incomplete(u8),
 }
 
@@ -121,7 +121,7 @@ struct ResultView<'a> {
     details: Details<'a>,
     #[serde(flatten)]
     judgement: Option<&'a Judgement>,
-    /// What a match did not compare.
+    /// What a match did not compare, or the missing comparisons that keep a candidate from matching.
     #[serde(skip_serializing_if = "Option::is_none")]
     not_compared: Option<Vec<&'a str>>,
     /// The name of the job's recording. If the job recorded a guest, this is the new recording.
@@ -278,7 +278,7 @@ impl FinishedJob {
             |is: fn(&Finding) -> bool| !relevant.is_empty() && relevant.iter().all(|finding| is(finding));
         self.exemption = match () {
             () if all(|finding| finding.is_known) => {
-                let other = self.judgement.as_ref().and_then(Judgement::other_span);
+                let other = self.judgement.as_ref().and_then(Judgement::without_divergence);
                 Some(other.map_or(Exemption::Accepted, |other| Exemption::Incomplete(judgement_code(&other))))
             }
             () if all(|finding| finding.classification == Classification::Incompatible) => {

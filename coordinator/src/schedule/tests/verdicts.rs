@@ -1,6 +1,8 @@
 //! Tests of the replays that decide a verdict, and of verification jobs.
 
 use super::*;
+use crate::work::summary;
+use heddle_proto::verdict::Comparison;
 use heddle_proto::verification::{FOLLOWER, VerificationState};
 
 const QEMU: &str = "qemu-own";
@@ -297,5 +299,87 @@ fn another_release_gets_no_retries_and_starts_at_power_on_only_for_its_first_dif
         let judgement = crate::work::summary::judgement(job).unwrap();
         assert!(judgement.to_string().contains(remark), "{results}: {judgement}");
         assert_eq!(judgement.needs_other_emulator(), outcome == "error", "{results}");
+    }
+}
+
+/// Runs the job `j`, with a failover before each task. Its replays on `against` report `verdict`, and all others match.
+fn run_with(kind: JobKind, against: &str, waived: &[Comparison], verdict: &Verdict) -> Scheduler {
+    let mut s = start(kind, QEMU, against, 2);
+    s.jobs.get_mut("j").unwrap().waived = waived.iter().copied().collect();
+    while s.jobs["j"].state == JobState::Running {
+        s = take_over(&s.jobs["j"]);
+        let task = lease(&mut s, "one", &offered(), 0, 2).or_else(|| lease(&mut s, "two", &offered(), 0, 2));
+        let task = task.expect("the job has stalled");
+        let node = s.jobs["j"].tasks[task.index as usize].node.clone();
+        let is_first_span = task.span.as_ref().is_some_and(|span| span.to_icount == 10);
+        let result = match &*task.kind {
+            "lockstep" => TaskResult::Lockstep { finding: None, replayed_instructions: 0 },
+            _ if task.against == against && is_first_span => TaskResult::Replay(verdict.clone()),
+            _ => TaskResult::Replay(super::verdict(1)),
+        };
+        let verdict = serde_json::to_vec(&result).unwrap().into();
+        assert!(s.handle_report(&v1::ReportRequest { verdict, ..report(&task, &node, 1) }));
+    }
+    s
+}
+
+fn lacking(mut verdict: Verdict, items: &[&str]) -> Verdict {
+    items.iter().for_each(|item| verdict.add_not_compared(item));
+    verdict
+}
+
+#[test]
+fn candidate_needs_a_waiver_for_each_missing_comparison() {
+    use Comparison::*;
+    let all = Comparison::ALL.map(Comparison::item);
+    // The last column has the names that the verdict asks to waive. Without any, the job matches.
+    let cases: [(&str, &[&str], &[Comparison], &str); 8] = [
+        (CANDIDATE, &all, &[], "output,packets,disks,folders,timers"),
+        (CANDIDATE, &all, &[Output, Disks], "packets,folders,timers"),
+        (CANDIDATE, &all, &Comparison::ALL, ""),
+        (CANDIDATE, &["sent packets"], &[Disks], "packets"),
+        (CANDIDATE, &["sent packets", "final state"], &[Packets], ""),
+        (CANDIDATE, &["output to unconnected ports", "overwritten disk writes"], &[], ""),
+        (CANDIDATE, &[], &[Timers], ""),
+        (QEMU, &all, &[], ""),
+    ];
+    for (against, items, waived, wanted) in cases {
+        for kind in [JobKind::Replay, JobKind::Hunt] {
+            let case = format!("{kind} on {against} without {items:?}, waived {waived:?}");
+            let mut s = run_with(kind, against, waived, &lacking(verdict(1), items));
+            let job = s.jobs["j"].clone();
+            let judgement = summary::judgement(&job).unwrap_or(Conclusion::Match.into());
+            assert!(summary::found_no_divergence(&job), "{case}");
+            if wanted.is_empty() {
+                assert_eq!(summary::Verdict::of(&job), summary::Verdict::Match, "{case}");
+                assert_eq!(judgement.not_compared().len(), items.len(), "{case}");
+            } else {
+                assert_eq!(summary::Verdict::of(&job), summary::Verdict::Inconclusive, "{case}");
+                assert!(judgement.needs_other_emulator(), "{case}");
+                assert!(judgement.to_string().ends_with(&format!("add --waive {wanted}")), "{judgement}");
+                assert_eq!(judgement.not_compared().len(), wanted.split(',').count(), "{case}");
+            }
+            let needed_waiver = !waived.is_empty() && !items.is_empty();
+            let is_stored = kind == JobKind::Replay && wanted.is_empty() && !needed_waiver;
+            assert_eq!(s.take_changed().judged.len(), usize::from(is_stored), "{case}");
+        }
+    }
+}
+
+#[test]
+fn substitute_needs_no_waiver() {
+    let mut verdict = lacking(verdict(1), &["output"]);
+    verdict.set_substitute(CANDIDATE);
+    assert_eq!(run_with(JobKind::Replay, QEMU, &[], &verdict).jobs["j"].outcome, "match");
+}
+
+#[test]
+fn accepting_a_divergence_is_no_waiver() {
+    for waived in [&[][..], &[Comparison::Packets]] {
+        let s = run_with(JobKind::Replay, CANDIDATE, waived, &lacking(diverged_at(1), &["sent packets"]));
+        let job = &s.jobs["j"];
+        assert_eq!(job.outcome, "diverged");
+        let rest = job.judgement.as_ref().and_then(Judgement::without_divergence);
+        assert_eq!(rest.map(|rest| rest.is_uncompared()), waived.is_empty().then_some(true));
     }
 }

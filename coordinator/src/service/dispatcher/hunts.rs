@@ -4,8 +4,8 @@
 //! and each hunt is a single job whose id is derived from its divergence, so a new coordinator finds the hunts that
 //! its predecessor started.
 //!
-//! A hunt runs with the batch's user and priority. Cancelling the batch stops its hunts, but the findings are still
-//! stored.
+//! A hunt runs with the batch's user, priority and waivers. Cancelling the batch stops its hunts, but the findings
+//! are still stored.
 
 use super::Dispatcher;
 use crate::findings::{CONCURRENT_HUNTS, Hunt};
@@ -16,6 +16,7 @@ use heddle_link::backoff::Backoff;
 use heddle_link::caller::Caller;
 use heddle_proto::finding::ReplayOptions;
 use heddle_proto::v1;
+use heddle_proto::verdict::Waivers;
 use heddle_proto::wire::JobState;
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,6 +84,8 @@ impl Dispatcher {
                 batch: plan.id.clone(),
                 user: plan.user.clone(),
                 priority: plan.priority,
+                waived: Waivers::from_wire(&plan.waived)
+                    .map_err(|error| Status::internal(error.to_string()))?,
             };
             // The submitter's access to the recording was checked when the batch was submitted.
             let caller = Caller::default();

@@ -6,6 +6,7 @@ use crate::service::stored_notes::{read_row, row_key};
 use heddle_link::caller::Caller;
 use heddle_proto::RecordingId;
 use heddle_proto::finding::Finding;
+use heddle_proto::verdict::Waivers;
 use heddle_proto::view::BatchView;
 use heddle_proto::wire::{JobKind, notes};
 use serde::Serialize;
@@ -24,6 +25,8 @@ pub struct BatchSummary {
     known: usize,
     /// The emulator of the first job that has ended on another one than its recording's own.
     against: Option<String>,
+    /// The comparisons that were waived for that emulator.
+    waived: Waivers,
 }
 
 impl ResultPages {
@@ -49,9 +52,13 @@ impl ResultPages {
         for view in batches {
             let mut known = 0;
             let mut against = None;
+            let mut waived = Waivers::default();
             if view.kind == JobKind::Replay || view.kind == JobKind::Hunt {
                 let jobs = self.batch_jobs(&view.name, &first_jobs).await?;
-                against = jobs.into_iter().find(|job| !job.is_unchanged()).map(|job| job.against);
+                if let Some(job) = jobs.into_iter().find(|job| !job.is_unchanged()) {
+                    against = Some(job.against);
+                    waived = job.waived;
+                }
             }
             if view.diverged > 0 && !baseline.is_empty() {
                 let note =
@@ -60,7 +67,7 @@ impl ResultPages {
                 baseline.mark_known(&mut findings);
                 known = affected(&findings, true).difference(&affected(&findings, false)).count();
             }
-            summaries.push(BatchSummary { view, known, against });
+            summaries.push(BatchSummary { view, known, against, waived });
         }
         Ok(summaries)
     }

@@ -124,8 +124,8 @@ impl ResultPages {
 }
 
 /// Returns the accepted findings that a batch no longer has: it has `found` no such fault, and it has replayed some of the
-/// finding's recordings, all of which matched. A recording without a verdict is no evidence of a fix, and neither is one
-/// match after a flaky divergence.
+/// finding's recordings, all of which matched. A recording without a verdict is no evidence of a fix, and neither is a
+/// match that needed a waiver, or one match after a flaky divergence.
 fn fixed(accepted: &[(String, Vec<Finding>)], found: &[Finding], jobs: &[Summary]) -> Vec<FindingSummary> {
     // The jobs are ordered by urgency, so a recording with several jobs gets its worst verdict.
     let jobs: HashMap<RecordingId, &Summary> = jobs.iter().rev().map(|job| (job.recording, job)).collect();
@@ -137,7 +137,8 @@ fn fixed(accepted: &[(String, Vec<Finding>)], found: &[Finding], jobs: &[Summary
             finding.occurrences.iter().map(|occurrence| occurrence.id).filter(|id| seen.insert(*id));
         let replayed: Vec<(&String, &&Summary)> =
             affected.zip(&finding.recordings).filter_map(|(id, name)| Some((name, jobs.get(&id)?))).collect();
-        let all_match = !replayed.is_empty() && replayed.iter().all(|(_, job)| job.verdict == Verdict::Match);
+        let is_full_match = |job: &Summary| job.verdict == Verdict::Match && !job.is_waived_match;
+        let all_match = !replayed.is_empty() && replayed.iter().all(|(_, job)| is_full_match(job));
         let is_listed = found.iter().chain(listed.iter().copied()).any(|other| other.is_same_fault(finding));
         if !all_match || is_listed || finding.classification == Classification::Flaky {
             continue;
@@ -181,6 +182,7 @@ mod tests {
                 number: 0,
                 recording: RecordingId([*n; 16]),
                 is_on_candidate: false,
+                is_waived_match: false,
             };
             let fixed = fixed(&accepted, found, &Vec::from_iter(jobs.iter().map(job)));
             Vec::from_iter(fixed.into_iter().map(|summary| summary.examples.join(",")))
@@ -190,5 +192,10 @@ mod tests {
         assert!(names(&[(3, Match)], &[]).is_empty(), "no affected recording was replayed");
         assert!(names(&[(2, Inconclusive), (1, Match)], &[]).is_empty());
         assert!(names(&[(3, Diverged), (1, Match)], &[finding(7, &[3])]).is_empty(), "the fault has moved");
+
+        let recording = RecordingId([1; 16]);
+        let waived =
+            Summary { verdict: Match, number: 0, recording, is_on_candidate: true, is_waived_match: true };
+        assert!(fixed(&accepted, &[], &[waived]).is_empty(), "the fault may be in what was not compared");
     }
 }
