@@ -4,6 +4,7 @@ use super::values::{self, position_help};
 use super::{BatchSelection, PositionArg, Scheduling};
 use clap::Args as ClapArgs;
 use heddle_proto::selector::Selector;
+use heddle_proto::verdict::Comparison;
 use std::path::PathBuf;
 
 const BATCH: &str = "Batch options";
@@ -33,6 +34,14 @@ pub struct Replay {
     /// xN after ICOUNT instructions.
     #[arg(long, value_name = "EMULATOR")]
     pub against: Option<String>,
+    /// Let the emulator of --against match without these comparisons if they are impossible (repeatable).
+    ///
+    /// A comparison is impossible if a QEMU lacks symbols or the tap, or if the recording is from release 0.8.0 or
+    /// earlier and its own QEMU is missing or cannot replay it. Without a waiver, the verdict is then inconclusive.
+    /// Heddle still makes every comparison that is possible, so a waiver never hides a divergence.
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = values::comparison())]
+    #[arg(requires = "against", conflicts_with = "plugin")]
+    pub waive: Vec<Comparison>,
     /// Run this QEMU plugin during the replay, and print its output. Options for the plugin follow a comma.
     ///
     /// The plugin runs separately in each span, and Heddle prints the outputs in order. Use --spans 1 for totals. A
@@ -135,6 +144,14 @@ pub struct Hunt {
     /// xN after ICOUNT instructions.
     #[arg(long, value_name = "EMULATOR")]
     pub against: Option<String>,
+    /// Let the emulator of --against match without these comparisons if they are impossible (repeatable).
+    ///
+    /// A comparison is impossible if a QEMU lacks symbols or the tap, or if the recording is from release 0.8.0 or
+    /// earlier and its own QEMU is missing or cannot replay it. Without a waiver, the verdict is then inconclusive.
+    /// Heddle still makes every comparison that is possible, so a waiver never hides a divergence.
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = values::comparison())]
+    #[arg(requires = "against")]
+    pub waive: Vec<Comparison>,
     /// Set a label on the QEMU that --against uploads (repeatable). A node runs that QEMU only if its
     /// --allow-emulators selector matches the labels.
     #[arg(long = "label", value_name = "KEY=VALUE", requires = "against")]

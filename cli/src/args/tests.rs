@@ -15,6 +15,9 @@ fn rejects_options_that_would_have_no_effect() {
         ("heddle replay a --qemu q --spans 2", "--spans"),
         ("heddle replay a --qemu q --from 1", "--from"),
         ("heddle replay a --console --to 1", "--to"),
+        ("heddle replay a --waive disks", "--against"),
+        ("heddle replay a --waive disks --plugin p", "--plugin"),
+        ("heddle hunt a --waive disks", "--against"),
         ("heddle run a --signature-granularity 4", "--signature <FILE>"),
         ("heddle state a --at 1 --virtual", "--memory"),
         ("heddle archive apply -l a", "--after"),
@@ -24,6 +27,14 @@ fn rejects_options_that_would_have_no_effect() {
         let error = parse(line).unwrap_err();
         assert!(error.contains(option), "{line}: {error}");
     }
+}
+
+#[test]
+fn waivers_are_lists_of_known_names() {
+    let parsed = parse("heddle replay --waive disks,timers --waive output a --against q").unwrap();
+    assert!(parsed.contains("waive: [Disks, Timers, Output]"), "{parsed}");
+    let error = parse("heddle hunt a --against q --waive disks,all").unwrap_err();
+    assert!(error.contains("'all'") && error.contains("output, packets, disks, folders, timers"), "{error}");
 }
 
 #[test]

@@ -8,6 +8,7 @@ use heddle_proto::manifest::Sleep;
 use heddle_proto::query::{InvalidMemory, MemoryBase, MemoryRef, parse_number};
 use heddle_proto::report::Reproducer;
 use heddle_proto::units::{self, UnitError};
+use heddle_proto::verdict::Comparison;
 use heddle_replay_engine::machine::MachineVersion;
 use std::fmt;
 use std::str::FromStr;
@@ -140,6 +141,14 @@ pub fn machine_version(text: &str) -> Result<MachineVersion, ValueError> {
 /// Returns the parser of `--sleep`.
 pub fn sleep() -> impl TypedValueParser<Value = Sleep> {
     PossibleValuesParser::new(["on", "off"]).map(|mode| if mode == "off" { Sleep::Off } else { Sleep::On })
+}
+
+/// Returns the parser of a name in `--waive`.
+pub fn comparison() -> impl TypedValueParser<Value = Comparison> {
+    PossibleValuesParser::new(Comparison::ALL.map(Comparison::name)).map(|name| {
+        let named = Comparison::ALL.into_iter().find(|comparison| comparison.name() == name);
+        named.expect("clap accepts only the names of comparisons")
+    })
 }
 
 /// Parses the number of bytes in each line of a signature file.

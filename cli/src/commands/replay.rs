@@ -26,7 +26,7 @@ use crate::work::batch::junit::{self, Case};
 use crate::work::locate::{self, Point};
 use crate::work::other_release;
 use anyhow::{Context, Result};
-use heddle_coordinator_client::JobSpec;
+use heddle_coordinator_client::{JobSpec, Work};
 use heddle_proto::report::{Conclusion, Judgement, ReplayReport, WithJudgement};
 use heddle_proto::verdict::{DivergenceKind, on_hart};
 use heddle_proto::wire::{JobOutcome, RecordingState};
@@ -45,7 +45,7 @@ struct ReportView<'a> {
     report: &'a ReplayReport,
     #[serde(flatten)]
     source: &'a Source,
-    /// What a match did not compare.
+    /// What a match did not compare, or the missing comparisons that keep a candidate from matching.
     not_compared: Vec<&'a str>,
     /// The page in the web UI, if the cluster has a public URL.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -122,7 +122,10 @@ async fn replay_on_cluster(
     command: &Replay,
     format: Format,
 ) -> Result<Judged> {
-    let work = user_work(JobSpec::Replay { spans: command.spans.unwrap_or(1) }, &command.scheduling);
+    let work = Work {
+        waived: command.waive.iter().copied().collect(),
+        ..user_work(JobSpec::Replay { spans: command.spans.unwrap_or(1) }, &command.scheduling)
+    };
     let request = work.for_recording(recording, command.against.as_deref());
     let started = Instant::now();
     let job = cluster.run_job(request, command.timeout, format).await?;

@@ -2,6 +2,7 @@
 
 use heddle_cli::work::verification;
 use heddle_proto::report::Conclusion;
+use heddle_proto::verdict::{Comparison, TaskResult};
 use heddle_proto::{Body, Manifest, RecordingId, v1};
 use heddle_store::log;
 use heddle_tests::{Child, CommandOutput, Processes, copy, until};
@@ -176,4 +177,65 @@ async fn timeout_takes_precedence_over_a_missing_emulator() {
     let summary = last_line(&heddle(&p, "replay -l suite=s --timeout 2 -o json", 8).await);
     assert_eq!(summary["inconclusive"], 2, "{summary}");
     p.cluster.stop().await;
+}
+
+/// Acts as a node with these `builds`, whose replays all match but cannot compare packets.
+async fn match_without_packets(mut coordinator: heddle_coordinator_client::Connection, builds: Vec<String>) {
+    let node = String::from("mock");
+    let start = json!({ "icount": 0, "event": 0 });
+    let verdict = json!({
+        "outcome": "match", "from": start, "to": start, "instructions": 0, "events": 0, "role_checked": 0,
+        "role_mismatches": 0, "coverage": "events", "proof": "whole",
+    });
+    let mut verdict: heddle_proto::Verdict = serde_json::from_value(verdict).unwrap();
+    verdict.add_not_compared(Comparison::Packets.item());
+    let heartbeat =
+        v1::HeartbeatRequest { node: node.clone(), builds: builds.clone(), slots: 1, ..Default::default() };
+    let lease = v1::LeaseRequest { node: node.clone(), builds, wait_ms: 500, ..Default::default() };
+    loop {
+        coordinator.heartbeat(heartbeat.clone()).await.unwrap();
+        let Some(task) = coordinator.lease(lease.clone()).await.unwrap().into_inner().task else { continue };
+        let result = match &*task.kind {
+            "replay" => TaskResult::Replay(verdict.clone()),
+            _ => TaskResult::Lockstep { finding: None, replayed_instructions: 0 },
+        };
+        let report = v1::ReportRequest {
+            node: node.clone(),
+            job: task.job,
+            index: task.index,
+            attempt: task.attempt,
+            epoch: task.epoch,
+            verdict: serde_json::to_vec(&result).unwrap().into(),
+            ..Default::default()
+        };
+        coordinator.report(report).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiver_reaches_the_jobs_of_its_own_command() {
+    let p = Processes::start(0, 10_000).await;
+    heddle(&p, &record_line(&p, "good", &COUNTDOWN), 0).await;
+    let row = p.row("good").await.unwrap();
+    let build = heddle_coordinator_client::Recording::from_row(row).unwrap().manifest.build;
+    let node = tokio::spawn(match_without_packets(p.client.coordinator.clone(), vec![build, "new".into()]));
+    let has_node =
+        async || p.heddle(&["get", "nodes", "-o", "name"]).await.out.contains("mock").then_some(());
+    until("the node to register", has_node).await;
+
+    for command in ["replay good", "hunt good", "replay -l suite=s", "hunt -l suite=s"] {
+        for (waive, code, words) in
+            [("disks,packets", 0, "not compared: sent packets"), ("disks", 6, "--waive packets")]
+        {
+            let output = heddle(&p, &format!("{command} --against new --waive {waive} -o json"), code).await;
+            assert!(output.out.contains(words), "{command}: {}", output.out);
+            if command.contains("-l") {
+                heddle(&p, &format!("retry {}", last_line(&output)["batch"].as_str().unwrap()), code).await;
+            }
+        }
+    }
+    let junit = p.cluster.dir().join("report.xml");
+    heddle(&p, &format!("replay good --against new --bisect --junit {}", junit.display()), 125).await;
+    assert!(std::fs::read_to_string(&junit).unwrap().contains(r#"failures="0" errors="1""#));
+    node.abort();
 }

@@ -302,7 +302,7 @@ pub(super) const TABLE: &[Entry] = &[
     // Replay
     Entry {
         commands: "replay",
-        effective: "--spans --against --plugin --timeout --bisect --selector --dry-run --console --from --to",
+        effective: "--spans --against --waive --plugin --timeout --bisect --selector --dry-run --console --from --to",
         rules: &[
             warn(
                 "--label",
@@ -335,7 +335,8 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "hunt",
-        effective: "--selector --dry-run --priority --against --with --log --budget --from --reproducer --timeout",
+        effective: "--selector --dry-run --priority --against --waive --with --log --budget --from --reproducer \
+            --timeout",
         rules: &[
             warn("--label", mode("without --against FILE", "!--against~/"), "no emulator is uploaded"),
             refuse(

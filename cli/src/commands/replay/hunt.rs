@@ -15,7 +15,7 @@ use crate::output::{self, quoted};
 use crate::work::locate::{self, Point};
 use crate::work::{batch, local_replay, other_release};
 use anyhow::Result;
-use heddle_coordinator_client::{JobSpec, Request};
+use heddle_coordinator_client::{JobSpec, Request, Work};
 use heddle_proto::qemu::BUILD_PREFIX;
 use heddle_proto::report::{
     DivergenceReport, EventLine, Explanation, HuntResult, Interval, Judgement, Reproducer, WithJudgement,
@@ -44,7 +44,10 @@ pub async fn run(cluster: &Cluster, mut command: Hunt, format: Format) -> Result
     if !command.batch.dry_run {
         command.against = emulators::resolve(cluster, command.against, &command.labels).await?;
     }
-    let work = |overrides| user_work(JobSpec::Hunt { overrides }, &command.batch.scheduling);
+    let work = |overrides| Work {
+        waived: command.waive.iter().copied().collect(),
+        ..user_work(JobSpec::Hunt { overrides }, &command.batch.scheduling)
+    };
     let against = command.against.as_deref();
     // The released messages have no field for the budget, but a hunt does not use the one for snapshots.
     let budget =

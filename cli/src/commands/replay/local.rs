@@ -122,12 +122,17 @@ impl Replayer<'_> {
                     judgement =
                         confirm::with_substitute(judgement, &self.recording.manifest.build, substitute);
                 }
+                let verdict = &replays[confirmation.representative(judgement.conclusion)];
+                if self.candidate.is_some() {
+                    let waived = self.command.waive.iter().copied().collect();
+                    judgement =
+                        confirm::require_comparisons(judgement, std::slice::from_ref(verdict), &waived);
+                }
                 let is_candidate_unjudged =
                     judgement.conclusion == Conclusion::Unreplayable && self.candidate.is_some();
                 if is_candidate_unjudged || judgement.conclusion == Conclusion::Inconclusive {
                     return Err(coded(judgement_code(&judgement), judgement.to_string()));
                 }
-                let verdict = &replays[confirmation.representative(judgement.conclusion)];
                 let judgement = judgement.with_caveats(std::slice::from_ref(verdict));
                 let report = ReplayReport::from_verdict(verdict, started.elapsed().as_secs_f64());
                 return Ok(Judged { report, judgement });

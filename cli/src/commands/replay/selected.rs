@@ -42,6 +42,7 @@ pub(super) async fn run(
     let spans = if has_accepted || tests_release { u32::MAX } else { command.spans.unwrap_or(0) };
     let work = Work {
         max_failures: command.fail_fast.into(),
+        waived: command.waive.iter().copied().collect(),
         ..user_work(JobSpec::Replay { spans }, &command.scheduling)
     };
     let plan = work.batch_plan(selector.to_string());
