@@ -1,5 +1,6 @@
 //! The events of QEMU's replay log, and the configuration that a QEMU recording stores.
 
+use crate::Hash;
 use crate::image::Image;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -99,6 +100,17 @@ pub const FIRST_DEVELOPMENT_MICRO: u32 = 50;
 /// The advice for a user who lacks the QEMU build of a recording.
 pub const MISSING_BUILD_REMEDY: &str =
     "install that build, or import a file from `heddle export --with-emulator` with --trust-emulator";
+
+/// Returns the name of a *package*: the executable of `build` together with the modules and libraries that `hash` covers.
+pub fn package_name(build: &str, hash: Hash) -> String {
+    format!("{build}.{}", &hash.to_string()[..12])
+}
+
+/// Returns the build of the package `name`, or `None` if `name` is not that of a package.
+pub fn build_of_package(name: &str) -> Option<&str> {
+    let (build, hash) = name.rsplit_once('.')?;
+    (hash.len() == 12 && !hash.contains('-')).then_some(build)
+}
 
 /// Returns the architecture and the numbers of the version in the name of a QEMU build.
 fn parse_build(name: &str) -> Option<(&str, Vec<u32>)> {
@@ -335,6 +347,10 @@ pub struct QemuSpec {
     /// The file name of the QEMU executable, such as `qemu-system-x86_64`. If a wrapper script added arguments, each
     /// follows on a line of its own.
     pub program: String,
+    /// The [package](package_name) that made the recording. A replay prefers it to others with the same executable, but does not
+    /// need it, so a reader may ignore this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub package: Option<String>,
     /// The versioned machine type, such as `pc-i440fx-7.2`.
     pub machine_type: String,
     /// QEMU's arguments, with the placeholders `{file:N}`, `{disk:N}` and `{scratch}` instead of paths. The

@@ -64,24 +64,54 @@ pub enum Bug {
 pub fn with_bug(installed: impl AsRef<Path>, prefix: impl AsRef<Path>, bug: Bug) -> PathBuf {
     let prefix = prefix.as_ref();
     let _missing = std::fs::remove_dir_all(prefix);
-    let program = copy(installed.as_ref(), prefix, |elf| {
-        let (at, bytes) = match bug {
-            Bug::Skips(name) => (function(elf, name), vec![0x31, 0xc0, 0xc3]),
-            Bug::Crashes(name) => (function(elf, name), vec![0x0f, 0x0b]),
-            Bug::Calls(name, other) => {
-                let distance = function(elf, other).wrapping_sub(function(elf, name) + 5) as u32;
-                (function(elf, name), [&[0xe9][..], &distance.to_le_bytes()].concat())
-            }
-            Bug::Renames(old, new) => {
-                let old = [old.as_bytes(), b"\0"].concat();
-                (elf.windows(old.len()).position(|bytes| bytes == old).unwrap(), new.into())
-            }
-        };
-        elf[at..at + bytes.len()].copy_from_slice(&bytes);
-    });
-    symlink(std::fs::read_link(prefix.join("share")).unwrap().with_file_name("lib"), prefix.join("lib"))
-        .unwrap();
+    let program = copy(installed.as_ref(), prefix, |elf| insert(bug, elf));
+    symlink(original_libraries(prefix), prefix.join("lib")).unwrap();
     program
+}
+
+/// Like [`with_bug`], but the executable is unchanged, and the bug is in the module with the file name `module`.
+pub fn with_bug_in_module(
+    installed: impl AsRef<Path>,
+    prefix: impl AsRef<Path>,
+    module: &str,
+    bug: Bug,
+) -> PathBuf {
+    let prefix = prefix.as_ref();
+    let _missing = std::fs::remove_dir_all(prefix);
+    let program = copy(installed.as_ref(), prefix, |_| ());
+    let modules = format!("{}-linux-gnu/qemu", std::env::consts::ARCH);
+    let dir = prefix.join("lib").join(&modules);
+    std::fs::create_dir_all(&dir).unwrap();
+    for original in std::fs::read_dir(original_libraries(prefix).join(modules)).unwrap().flatten() {
+        symlink(original.path(), dir.join(original.file_name())).unwrap();
+    }
+    let mut elf = std::fs::read(dir.join(module)).unwrap();
+    insert(bug, &mut elf);
+    // Writing through the link would change the original.
+    std::fs::remove_file(dir.join(module)).unwrap();
+    std::fs::write(dir.join(module), elf).unwrap();
+    program
+}
+
+/// Returns the directory `lib` of the QEMU that was copied into `prefix`.
+fn original_libraries(prefix: &Path) -> PathBuf {
+    std::fs::read_link(prefix.join("share")).unwrap().with_file_name("lib")
+}
+
+fn insert(bug: Bug, elf: &mut [u8]) {
+    let (at, bytes) = match bug {
+        Bug::Skips(name) => (function(elf, name), vec![0x31, 0xc0, 0xc3]),
+        Bug::Crashes(name) => (function(elf, name), vec![0x0f, 0x0b]),
+        Bug::Calls(name, other) => {
+            let distance = function(elf, other).wrapping_sub(function(elf, name) + 5) as u32;
+            (function(elf, name), [&[0xe9][..], &distance.to_le_bytes()].concat())
+        }
+        Bug::Renames(old, new) => {
+            let old = [old.as_bytes(), b"\0"].concat();
+            (elf.windows(old.len()).position(|bytes| bytes == old).unwrap(), new.into())
+        }
+    };
+    elf[at..at + bytes.len()].copy_from_slice(&bytes);
 }
 
 /// Returns the offset of an exported function, which in QEMU's executables equals its address.

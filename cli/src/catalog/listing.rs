@@ -232,7 +232,7 @@ pub async fn lacks_nodes(cluster: &Cluster) -> Result<bool> {
         && !reply.metadata().contains_key(heddle_coordinator_client::WAITS_FOR_NODES_KEY))
 }
 
-async fn request_nodes(cluster: &Cluster) -> Result<tonic::Response<v1::NodesReply>> {
+pub(super) async fn request_nodes(cluster: &Cluster) -> Result<tonic::Response<v1::NodesReply>> {
     let reply = cluster.call(|mut client| async move {
         client.nodes(v1::NodesRequest {}).await.map_err(ClientError::Coordinator)
     });

@@ -63,10 +63,11 @@ impl Backend for QemuBackend {
         let candidate = rerun.against.filter(|_| !rerun.is_control);
         let build = match candidate {
             Some(against) => template.context.installed_qemu(against).await,
+            // The candidate may have been built in the place of the original, and must not be its own control.
+            None if rerun.against.is_some() => template.own_qemu().await.ok().filter(|own| !own.is_uploaded),
             None => {
                 // Only the user of a plain `rerun` has not chosen the QEMU.
-                let allows_substitute =
-                    !rerun.plan.is_template && !rerun.plan.is_repeated && rerun.against.is_none();
+                let allows_substitute = !rerun.plan.is_template && !rerun.plan.is_repeated;
                 template.qemu_for_rerun().await.filter(|build| allows_substitute || build.has_name(name))
             }
         };

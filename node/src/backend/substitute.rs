@@ -46,9 +46,15 @@ type Trial = Arc<OnceCell<Option<Failure>>>;
 pub(super) struct Trials(Arc<Mutex<HashMap<String, Trial>>>);
 
 impl Recording {
-    /// Returns the QEMU build that made the recording. Of several programs that start it, prefers one with the recorded options.
+    /// Returns the QEMU build that made the recording. Of several programs that start it, prefers the recorded package,
+    /// and then one with the recorded options.
     pub(crate) async fn own_qemu(&self) -> Result<QemuBuild> {
         let first = self.context.qemu_build(&self.manifest.build).await?;
+        if let Some(package) = self.manifest.qemu().and_then(|spec| spec.package.as_ref())
+            && let Some(recorder) = self.context.offer().await.find_recorder(package, &first).await
+        {
+            return Ok(recorder);
+        }
         let Some(options) =
             recorded_options(&self.manifest).filter(|options| *options != first.wrapper_options)
         else {
@@ -65,7 +71,10 @@ impl Recording {
             Some(own) if copies::contains(&own.program) => {
                 self.context.closest_qemu(&self.manifest).await.or(Some(own))
             }
-            Some(_) => self.own_qemu().await.ok(),
+            Some(rebuilt) => {
+                let own = self.own_qemu().await.ok()?;
+                Some(if copies::contains(&own.program) { rebuilt } else { own })
+            }
             None => self.context.closest_qemu(&self.manifest).await,
         }
     }

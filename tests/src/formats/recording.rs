@@ -237,6 +237,7 @@ fn qemu() -> EmulatorSpec {
     EmulatorSpec::Qemu(QemuSpec {
         version: "7.2.22".into(),
         program: "qemu-system-x86_64".into(),
+        package: None,
         machine_type: "pc-i440fx-7.2".into(),
         arguments: arguments.map(String::from).to_vec(),
         files: vec![image.clone()],

@@ -102,6 +102,7 @@ pub(super) fn record(build: &QemuBuild, guest: SelfTest) -> Result<TestRecording
     let spec = QemuSpec {
         version: build.recorded_version(),
         program: build.binary_name.clone(),
+        package: None,
         machine_type: String::new(),
         arguments: plan.arguments.clone(),
         files: vec![file],
@@ -189,7 +190,7 @@ pub(super) fn record(build: &QemuBuild, guest: SelfTest) -> Result<TestRecording
         name: "doctor".into(),
         labels: Default::default(),
         created_unix_ms: 0,
-        build: build.name.clone(),
+        build: build.recorded_name().into(),
         emulator: EmulatorSpec::Qemu(spec),
         is_tail: false,
     };

@@ -40,7 +40,7 @@ pub fn save_results(build: &str, checks: &[Check]) -> Result<()> {
 
 /// Returns an error if `check` failed in this build's self-test.
 pub fn ensure_supported(build: &QemuBuild, check: &str) -> Result<(), Unsupported> {
-    let name = &build.name;
+    let name = build.recorded_name();
     let Ok(failed) = std::fs::read_to_string(results_path(name)) else { return Ok(()) };
     let found = failed.lines().find_map(|line| line.strip_prefix(check)?.strip_prefix(' '));
     match found {

@@ -2,13 +2,14 @@
 //! executable.
 
 use crate::error::Unsupported;
+use crate::qemu::install::package::Package;
 use crate::qemu::process::Launch;
 use crate::qemu::process::device_log::logs_devices;
 use crate::qemu::process::ring::TapMode;
 use crate::qemu::process::scratch::Scratch;
 use anyhow::{Context, Result};
 use heddle_proto::Hash;
-use heddle_proto::qemu::{QemuSpec, RoleSource, closest_build};
+use heddle_proto::qemu::{QemuSpec, RoleSource, build_of_package, closest_build};
 use heddle_qemu::capabilities::{Capabilities, Quirk, SANDBOX, UNKNOWN_ARCH, Version, arch_of_build};
 use heddle_qemu::command::Target;
 use heddle_qemu::log::Dialect;
@@ -27,11 +28,15 @@ const WITHOUT_SANDBOX: &str = "+no-sandbox";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QemuBuild {
     /// The name, `qemu-ARCH-VERSION-HASH`, which is the same on every host with this executable. It does not
-    /// depend on the firmware, because recordings include their firmware.
+    /// depend on the firmware, because recordings include their firmware. A [candidate](QemuBuild::into_candidate)
+    /// has the name of its package instead.
     pub name: String,
     /// The names that recordings of earlier releases may use for this build. Computing them reads
     /// all firmware, so the list is empty until a command needs it.
     pub former_names: Vec<String>,
+    /// The package, if a command has needed it. It may be out of date, so only [`Package::of`] reads it.
+    #[serde(default)]
+    pub(super) package: Option<Package>,
     /// The hash of the executable.
     pub(super) hash: Hash,
     /// The versioned name of each machine type and alias. The empty key stands for the default machine type.
@@ -81,6 +86,7 @@ impl QemuBuild {
         Ok(QemuBuild {
             name: name.into(),
             former_names: vec![],
+            package: None,
             hash: Hash::ZERO,
             machine_types: BTreeMap::new(),
             firmware: vec![],
@@ -158,6 +164,11 @@ impl QemuBuild {
 
     pub(super) fn name_with(&self, arch: &str, hash: Hash) -> String {
         format!("{PREFIX}{arch}-{}-{}", self.version, &hash.to_string()[..12])
+    }
+
+    /// Returns the name of the build, without the hash of a candidate's package.
+    pub(crate) fn recorded_name(&self) -> &str {
+        build_of_package(&self.name).unwrap_or(&self.name)
     }
 
     /// Returns whether `name` is the current name or a former name of this build.

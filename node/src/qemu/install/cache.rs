@@ -96,17 +96,21 @@ pub(crate) fn lock(program: &Path) -> Option<File> {
 /// Returns values that change whenever one of the build's files changes. They include Heddle's version,
 /// because another version may probe for more details.
 pub(super) fn stamps(build: &QemuBuild) -> Vec<String> {
-    let stamp = |path: &PathBuf| match std::fs::metadata(path) {
-        Ok(metadata) => {
-            format!("{} {} {} {}", metadata.ino(), metadata.len(), metadata.ctime(), metadata.ctime_nsec())
-        }
-        Err(_) => String::new(),
-    };
     // The directories around the program often hold unrelated files that change, such as test results.
     let is_unrelated = |path: &PathBuf| build.program.starts_with(path) || build.binary.starts_with(path);
     let readable = build.readable.iter().filter(|path| !is_unrelated(path));
     let files = [&build.program, &build.binary].into_iter().chain(&build.firmware).chain(readable);
-    [env!("CARGO_PKG_VERSION").into()].into_iter().chain(files.map(stamp)).collect()
+    [env!("CARGO_PKG_VERSION").into()].into_iter().chain(files.map(|path| stamp(path))).collect()
+}
+
+/// Returns a value that changes whenever the file at `path` changes.
+pub(super) fn stamp(path: &Path) -> String {
+    match std::fs::metadata(path) {
+        Ok(metadata) => {
+            format!("{} {} {} {}", metadata.ino(), metadata.len(), metadata.ctime(), metadata.ctime_nsec())
+        }
+        Err(_) => String::new(),
+    }
 }
 
 /// Returns the path of a subdirectory of Heddle's cache directory.

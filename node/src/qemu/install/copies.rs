@@ -2,16 +2,21 @@
 //! A replay on the new build needs the old one as its baseline.
 //!
 //! ```text
-//! qemu-copies/BUILD/qemu-system-ARCH    a script that starts the copy with its modules
-//! qemu-copies/BUILD/bin/, lib/          the executable, and its modules
+//! qemu-copies/NAME/qemu-system-ARCH    a script that starts the copy with its modules
+//! qemu-copies/NAME/bin/, lib/          the executable, and its modules
 //! ```
+//!
+//! `NAME` is the [package](super::package) that was copied, because a rebuild may change only a module. A copy lacks the options
+//! of a wrapper, so it is then named after the build.
 
 use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::cache;
+use crate::qemu::install::package::Package;
 use crate::qemu::install::search::probe_command;
-use crate::qemu::install::{cache, modules};
 use anyhow::{Context, Result, bail, ensure};
 use heddle_proto::Hash;
 use heddle_proto::finding::shell_quote;
+use heddle_proto::qemu::build_of_package;
 use heddle_qemu::capabilities::arch_of_build;
 use std::fs::File;
 use std::io::Write;
@@ -27,11 +32,12 @@ const STORES: [&str; 2] = ["/nix/store", "/gnu/store"];
 
 /// Copies `build`, unless it is installed or has a copy. This call blocks.
 pub(crate) fn keep(build: &QemuBuild) -> Result<()> {
-    let Some(root) = root().filter(|_| !build.is_uploaded && !is_installed(&build.binary)) else {
-        return Ok(());
-    };
+    let needs_copy = !build.is_uploaded && !is_installed(&build.binary) && !contains(&build.program);
+    let Some(root) = root().filter(|_| needs_copy) else { return Ok(()) };
+    let package = Package::of(build)?;
+    let name = if build.wrapper_options.is_empty() { &package.name } else { build.recorded_name() };
     let program = format!("qemu-system-{}", build.arch);
-    let has_copy = || script(&build.name, &program).is_some();
+    let has_copy = || script(name, &program).is_some();
     let lock = (!has_copy()).then(|| cache::lock(&root));
     // Another recorder may have made the copy while this one waited.
     if lock.is_none() || has_copy() {
@@ -44,10 +50,10 @@ pub(crate) fn keep(build: &QemuBuild) -> Result<()> {
     let [bin, lib] = ["bin", "lib"].map(|name| staging.path().join(name));
     [&bin, &lib].into_iter().try_for_each(std::fs::create_dir)?;
     write_program(&bin.join(&build.binary_name), &executable)?;
-    for module in modules::loadable(&build.program)? {
-        std::fs::copy(&module, lib.join(module.file_name().context("a module has no name")?))?;
+    for module in &package.modules {
+        std::fs::copy(module, lib.join(module.file_name().context("a module has no name")?))?;
     }
-    let dir = root.join(&build.name);
+    let dir = root.join(name);
     let quoted = |path: &Path| shell_quote(&path.to_string_lossy());
     // These directories come last, so that a replay prefers the recording's firmware.
     let firmware = String::from_iter(build.firmware.iter().map(|dir| format!(" -L {}", quoted(dir))));
@@ -66,12 +72,20 @@ pub(crate) fn keep(build: &QemuBuild) -> Result<()> {
     delete_oldest(&root, &dir, BYTES_MAX)
 }
 
-/// Returns the script called `program` that starts the copy of the build `name`, and marks that copy as used.
+/// Returns the script called `program` that starts the copy `name`, and marks that copy as used.
 pub(super) fn script(name: &str, program: &str) -> Option<PathBuf> {
     let dir = root().filter(|_| !name.contains('/'))?.join(name);
     let script = Some(dir.join(program)).filter(|script| script.is_file())?;
     let _ = File::open(&dir).and_then(|dir| dir.set_modified(SystemTime::now()));
     Some(script)
+}
+
+/// Like [`script`], but accepts the copy of any package of the build `name`.
+pub(super) fn script_of_build(name: &str, program: &str) -> Option<PathBuf> {
+    script(name, program).or_else(|| {
+        let copies = std::fs::read_dir(root()?).ok()?.flatten().flat_map(|dir| dir.file_name().into_string());
+        script(&copies.filter(|copy| build_of_package(copy) == Some(name)).min()?, program)
+    })
 }
 
 /// Returns whether `program` starts a copy.

@@ -6,6 +6,7 @@ use crate::qemu::install::former_names::with_former_names;
 use crate::qemu::install::search::{self, file_name, is_elf, is_stand_in_answer, probe_command};
 use crate::qemu::install::{cache, copies, probe};
 use anyhow::Result;
+use heddle_proto::qemu::build_of_package;
 use heddle_qemu::capabilities::arch_of_build;
 use std::collections::BTreeSet;
 use std::iter::once_with;
@@ -30,16 +31,22 @@ pub fn find(program: &Path) -> Result<PathBuf> {
 }
 
 /// Returns the builds that a node offers, and a warning for each named program that is unusable. If `named`
-/// is empty, offers all builds on the `PATH`.
+/// is empty, offers all builds on the `PATH`. A named program is also offered as a candidate, after all builds.
 pub fn offered(named: &[PathBuf]) -> (Vec<QemuBuild>, Vec<String>) {
     let mut builds = vec![];
+    let mut candidates = vec![];
     let mut warnings = vec![];
     for program in named {
-        match QemuBuild::probe(program).and_then(with_former_names) {
-            Ok(build) => builds.push(build),
+        let candidate = QemuBuild::probe(program).and_then(with_former_names).and_then(|build| {
+            builds.push(build.clone());
+            build.into_candidate()
+        });
+        match candidate {
+            Ok(candidate) => candidates.push(candidate),
             Err(error) => warnings.push(format!("cannot use QEMU {}: {error:#}", program.display())),
         }
     }
+    builds.extend(candidates);
     if named.is_empty() {
         builds = on_path(with_former_names);
     }
@@ -71,12 +78,31 @@ pub(super) fn first_named(name: &str, is_wanted: impl Fn(&QemuBuild) -> bool) ->
     search::on_path(usual_name.clone().into())
         .chain(remembered.flatten())
         .chain(others.flatten().filter(may_match))
-        .chain(once_with(|| copies::script(name, &usual_name)).flatten())
+        .chain(once_with(|| copies::script_of_build(name, &usual_name)).flatten())
         .filter(|program| tried.insert(program.clone()))
         .filter_map(|program| probe::cached(&program).ok())
         .filter_map(|build| with_name(build, name))
         .filter_map(|build| with_name(probe::verified(&build.program).ok()?, name))
         .find(is_wanted)
+}
+
+/// Returns a program that runs the package `name`.
+pub(super) fn with_package(name: &str) -> Option<QemuBuild> {
+    let build_name = build_of_package(name)?;
+    let remembered = once_with(|| {
+        let builds = cache::remembered().into_iter().filter(|build| build.name == build_name);
+        builds.map(|build| build.program).filter(|program| !copies::contains(program))
+    });
+    search::on_path(usual_program_name(name)?.into())
+        .chain(remembered.flatten())
+        .filter_map(|program| probe::verified(&program).ok())
+        .find(|build| build.name == build_name && build.runs_package(name))
+}
+
+/// Returns the [copy](copies) that was made of the package `name`.
+pub(super) fn copy_of_package(name: &str) -> Option<QemuBuild> {
+    let copy = probe::cached(&copies::script(name, &usual_program_name(name)?)?).ok();
+    copy.filter(|copy| Some(copy.name.as_str()) == build_of_package(name))
 }
 
 /// Returns the build that is closest to the build `name`, of those on the `PATH` and those that the user has rebuilt in its place.

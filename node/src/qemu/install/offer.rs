@@ -3,6 +3,7 @@
 use crate::qemu::install::builds::{self, QemuBuild};
 use crate::qemu::install::uploaded::imported;
 use crate::qemu::install::{cache, discovery};
+use heddle_proto::qemu::build_of_package;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
@@ -41,23 +42,49 @@ impl QemuOffer {
 
     /// Returns the build that has `name` as its current or former name. An on-demand offer searches the host and
     /// the user's imported emulators if necessary, and adds the build that it finds.
+    ///
+    /// The name of a package gives a candidate, and only while a program has exactly the files of that package.
     pub(crate) async fn find(&self, name: &str) -> Option<QemuBuild> {
         let known = self.builds.borrow().iter().find(|build| build.has_name(name)).cloned();
-        if !self.is_on_demand {
+        let is_package = build_of_package(name).is_some();
+        let is_on_demand = self.is_on_demand;
+        if !is_on_demand && !is_package {
             return known;
         }
         let name = name.to_string();
-        // The user may have rebuilt or removed the program since it was found.
-        let is_current = |build: &QemuBuild| {
-            cache::get(&build.program)
-                .is_some_and(|now| now.name == build.name && now.wrapper_options == build.wrapper_options)
-        };
         let search = move || {
-            known.filter(is_current).or_else(|| discovery::named(&name)).or_else(|| imported::find(&name))
+            let known = known.filter(|build| !is_package || build.runs_package(&name));
+            if !is_on_demand {
+                return known;
+            }
+            known.filter(is_current).or_else(|| match is_package {
+                true => discovery::with_package(&name)?.into_candidate().ok().filter(|now| now.name == name),
+                false => discovery::named(&name).or_else(|| imported::find(&name)),
+            })
         };
         let build = spawn_blocking(search).await.ok()??;
         self.add(build.clone());
         Some(build)
+    }
+
+    /// Returns the program that made a recording with the package `name`, or else a copy of it. `first` is the program that
+    /// [`QemuOffer::find`] gives for the recording's build.
+    pub(crate) async fn find_recorder(&self, name: &str, first: &QemuBuild) -> Option<QemuBuild> {
+        if first.is_uploaded || build_of_package(name) != Some(&first.name) {
+            return None;
+        }
+        if !self.is_on_demand {
+            let builds = self.builds.borrow();
+            let candidate = builds.iter().find(|build| build.name == name)?;
+            return builds.iter().find(|build| build.program == candidate.program).cloned();
+        }
+        let name = name.to_string();
+        let first = first.clone();
+        let search = move || {
+            let first = Some(first).filter(|first| first.runs_package(&name));
+            first.or_else(|| discovery::with_package(&name)).or_else(|| discovery::copy_of_package(&name))
+        };
+        spawn_blocking(search).await.ok()?
     }
 
     /// Returns a program that starts the build `name` and adds exactly `options`.
@@ -114,4 +141,10 @@ impl QemuOffer {
             has_new_name
         });
     }
+}
+
+/// Returns whether the program of `build` still starts it. The user may have rebuilt or removed it since it was found.
+fn is_current(build: &QemuBuild) -> bool {
+    cache::get(&build.program)
+        .is_some_and(|now| now.name == build.recorded_name() && now.wrapper_options == build.wrapper_options)
 }

@@ -3,7 +3,7 @@
 use crate::host::xdg;
 use crate::qemu::install::builds::{QemuBuild, arch_in_name};
 use crate::qemu::install::search::{self, is_elf, is_stand_in_answer, probe_command};
-use crate::qemu::install::{cache, firmware, questions};
+use crate::qemu::install::{cache, firmware, loader, questions};
 use crate::qemu::process::ring::{Ring, TapMode, write_tap};
 use anyhow::{Context, Result, bail, ensure};
 use heddle_proto::Hash;
@@ -95,6 +95,7 @@ fn run(program: &Path) -> Result<QemuBuild> {
         let mut build = QemuBuild {
             name: String::new(),
             former_names: vec![],
+            package: None,
             hash: Hash::ZERO,
             machine_types: BTreeMap::new(),
             readable: [readable(program, &binary, &firmware), scripts].concat(),
@@ -254,26 +255,11 @@ fn nearby_directories(program: &Path, binary: &Path, home: Option<&Path>) -> Vec
 
 /// Returns the directories of the shared libraries that `binary` links to.
 fn libraries(binary: &Path) -> BTreeSet<PathBuf> {
-    let paths = loaded_by(binary, &BTreeSet::new());
+    let paths = loader::linked(binary, &BTreeSet::new(), None);
     paths
         .iter()
         .filter_map(|path| std::fs::canonicalize(path).ok()?.parent().map(Path::to_path_buf))
         .collect()
-}
-
-/// Returns the paths of the dynamic loader and of the shared libraries that `binary` and `modules` need, as
-/// listed by the loader.
-pub(super) fn loaded_by(binary: &Path, modules: &BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
-    let mut command = probe_command(binary);
-    // A static executable has no loader, and would start a guest without this argument.
-    command.arg("--version");
-    // Preload the modules, so that the loader also lists the libraries that they need. The loader then looks
-    // for those libraries in the search path of `binary`.
-    command.env("LD_PRELOAD", std::env::join_paths(modules).unwrap_or_default());
-    let output = command.env("LD_TRACE_LOADED_OBJECTS", "1").output();
-    let listing =
-        output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-    listing.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from).collect()
 }
 
 #[cfg(test)]

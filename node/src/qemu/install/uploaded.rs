@@ -3,7 +3,10 @@
 //! untrusted, so they run in namespaces with no network, no credentials, and no access to other processes or
 //! the host's files. If the kernel does not provide such namespaces, the node refuses to run them.
 //!
-//! A build's name depends only on its executable, but each host may have different loadable modules installed
+//! A candidate is stored under the name of its package, which ends with the hash of its archive. No other upload can take its
+//! place, and none is merged with it.
+//!
+//! The build of a recording is stored under the build's name. That depends only on its executable, but each host may have different loadable modules installed
 //! for it. The store can therefore hold several copies of one build. A host stores another copy if it has a
 //! module that no stored copy has, and a node merges the copies when it unpacks them. Because any recorder
 //! can store a copy, a later copy may only add files to the oldest one, and never replaces a file.
@@ -17,15 +20,15 @@ mod plugins;
 use crate::delivery::store_empty;
 use crate::files::blocks::{BlockCache, put_image};
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::install::modules;
-use crate::qemu::install::probe::loaded_by;
+use crate::qemu::install::loader::normalize;
+use crate::qemu::install::package::Package;
 use crate::qemu::process::namespace::write_launch_script;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::boxed;
 use heddle_link::clock::unix_ms;
 use heddle_link::temporary::Temporary;
 use heddle_proto::manifest::{Image, MANIFEST_VERSION};
-use heddle_proto::qemu::{BROUGHT, QemuSpec};
+use heddle_proto::qemu::{BROUGHT, QemuSpec, build_of_package, package_name};
 use heddle_proto::selector::Selector;
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{EmulatorSpec, Hash, Manifest, RecordingId, v1};
@@ -51,7 +54,7 @@ pub struct Packed {
     tar: Vec<u8>,
 }
 
-/// Packs a QEMU with its loadable modules and all their libraries.
+/// Packs a candidate with its loadable modules and all their libraries.
 pub fn pack(program: &Path) -> Result<Packed> {
     let build = QemuBuild::probe(program)?;
     ensure!(
@@ -60,21 +63,20 @@ pub fn pack(program: &Path) -> Result<Packed> {
         build.program.display(),
         build.binary.display()
     );
-    let modules = modules::loadable(&build.program)?;
-    pack_with(build, modules)
+    let package = Package::probe(&build)?;
+    let mut packed = pack_with(build, package)?;
+    packed.build.name = package_name(&packed.build.name, Hash::of(&packed.tar));
+    Ok(packed)
 }
 
-/// Packs the executable of an installed build without its wrapper script, but with the modules that the script selects.
+/// Packs the executable of an installed build without its wrapper script, but with the files that the script selects.
 fn pack_executable(build: &QemuBuild) -> Result<Packed> {
-    pack_with(QemuBuild::probe(&build.binary)?, modules::loadable(&build.program)?)
+    pack_with(QemuBuild::probe(&build.binary)?, Package::of(build)?)
 }
 
-fn pack_with(build: QemuBuild, modules: BTreeSet<PathBuf>) -> Result<Packed> {
-    let mut files = loaded_by(&build.binary, &modules);
-    files.extend(modules.iter().cloned());
-    files.insert(build.binary.clone());
-    let files: BTreeMap<PathBuf, &PathBuf> =
-        files.iter().map(|path| (modules::normalize(path), path)).collect();
+fn pack_with(build: QemuBuild, package: Package) -> Result<Packed> {
+    let Package { files, modules, .. } = package;
+    let files: BTreeMap<PathBuf, &PathBuf> = files.iter().map(|path| (normalize(path), path)).collect();
     let mut archive = tar::Builder::new(vec![]);
     // Equal files must give an equal archive, whatever their owners and modification times.
     archive.mode(tar::HeaderMode::Deterministic);
@@ -147,6 +149,7 @@ impl Packed {
         QemuSpec {
             version: self.build.uploaded_version(),
             program: self.build.binary.display().to_string(),
+            package: None,
             machine_type: String::new(),
             arguments: self.modules.iter().map(|module| module.display().to_string()).collect(),
             files,
@@ -175,16 +178,14 @@ pub async fn ensure_stored(
     let label = format!("{BROUGHT}{stored_name}");
     let mut copies = without_redundant(stored_copies(store, &label).await?);
     if let Some(build) = build {
-        // List the modules through `program`, because it may be a wrapper script that tells QEMU where its
-        // modules are.
-        let program = build.program.clone();
-        let modules = tokio::task::spawn_blocking(move || modules::loadable(&program)).await??;
-        if !is_covered(&modules, &copies) {
+        let installed = build.clone();
+        let package = tokio::task::spawn_blocking(move || Package::of(&installed)).await??;
+        if !is_covered(&package.modules, &copies) {
             // Nodes run the executable without its wrapper script, so probe the executable to check that it
             // works alone.
             let binary = build.binary.clone();
             let mut packed =
-                tokio::task::spawn_blocking(move || pack_with(QemuBuild::probe(&binary)?, modules)).await??;
+                tokio::task::spawn_blocking(move || pack_with(QemuBuild::probe(&binary)?, package)).await??;
             packed.build.name = stored_name.into();
             // Give the new copy the labels of the oldest copy. Labels decide which copies a node may run, so
             // every node that may run the oldest copy can then also use the new copy's modules.
@@ -231,7 +232,19 @@ async fn stored_copies(store: &StoreClient, name: &str) -> Result<Vec<Manifest>>
     Ok(manifests
         .filter(|manifest| manifest.labels.get(EMULATOR).is_some_and(|label| label == name))
         .filter(|manifest| !manifest.labels.contains_key(heddle_proto::recovery::INCOMPLETE))
+        .filter(|manifest| build_of_package(name).is_none() || is_copy_of_package(manifest, name))
         .collect())
+}
+
+/// Returns whether `copy` claims to have the archive of the uploaded package `name`. [`extract`] checks that claim.
+fn is_copy_of_package(copy: &Manifest, name: &str) -> bool {
+    let archive = copy.qemu().and_then(|spec| spec.files.first());
+    name.strip_prefix(BROUGHT) == Some(&copy.build) && archive.is_some_and(|tar| fits_name(name, tar.hash))
+}
+
+/// Returns whether an archive with this hash may be stored under `name`. The name of a build fits any archive.
+fn fits_name(name: &str, archive: Hash) -> bool {
+    build_of_package(name).is_none_or(|build| package_name(build, archive) == name)
 }
 
 /// Checks that the kernel allows the namespaces in which uploaded emulators run.
@@ -339,7 +352,7 @@ fn unpack(name: &str, spec: &QemuSpec, modules: &[PathBuf], tars: &[impl AsRef<[
     Ok(Unpacked { build: launcher(dir.path(), name, spec, modules)?, at: Instant::now(), _dir: dir })
 }
 
-/// Extracts an emulator into the empty directory `dir`, and checks its executable against `name`.
+/// Extracts an emulator into the empty directory `dir`, and checks its files against `name`.
 fn extract(
     dir: &Path,
     name: &str,
@@ -347,18 +360,22 @@ fn extract(
     modules: &[PathBuf],
     tars: &[impl AsRef<[u8]>],
 ) -> Result<()> {
+    ensure!(
+        tars.iter().all(|tar| fits_name(name, Hash::of(tar.as_ref()))),
+        "the files of emulator {name} do not match the hash in its name"
+    );
     let files = dir.join("files");
     for dir in [&files, &dir.join("root")] {
         std::fs::create_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
     let module_dir = modules.first().and_then(|module| module.parent());
     merge(&files, tars, modules, module_dir).context("cannot unpack the emulator")?;
-    // The emulator's name ends with a prefix of its executable's hash. Verify that they match.
+    // The name of a build ends with a prefix of its executable's hash. Verify that they match.
     let program = files.join(spec.program.trim_start_matches('/'));
     let is_file = std::fs::symlink_metadata(&program).is_ok_and(|metadata| metadata.is_file());
     ensure!(is_file, "the emulator's archive does not contain {}", spec.program);
     let hash = Hash::of(&std::fs::read(&program).context("cannot read the emulator")?).to_string();
-    let claimed = name.rsplit('-').next().unwrap_or_default();
+    let claimed = build_of_package(name).unwrap_or(name).rsplit('-').next().unwrap_or_default();
     ensure!(
         claimed.len() >= 12 && hash.starts_with(claimed),
         "the executable of emulator {name} does not match the hash in its name"
@@ -376,7 +393,7 @@ fn launcher(dir: &Path, name: &str, spec: &QemuSpec, modules: &[PathBuf]) -> Res
 ///
 /// A later archive must not change which libraries the dynamic loader picks. A file from a later archive is
 /// therefore skipped if it is in `/etc`, or if an earlier archive has a file of the same name in any
-/// directory. The modules of later archives are extracted into `module_dir`, where QEMU looks for them.
+/// directory. All modules are extracted into `module_dir`, where QEMU looks for them.
 fn merge(
     root: &Path,
     tars: &[impl AsRef<[u8]>],
@@ -391,11 +408,11 @@ fn merge(
             let mut path = Path::new("/").join(entry.path()?);
             let kind = entry.header().entry_type();
             let Some(name) = path.file_name().map(OsStr::to_os_string) else { continue };
-            if let Some(dir) = module_dir.filter(|_| number > 0 && modules.contains(&path)) {
+            if let Some(dir) = module_dir.filter(|_| modules.contains(&path)) {
                 path = Path::new("/").join(dir).join(&name);
             }
             // With no links and no `..`, the path cannot lead out of `root`.
-            let path = modules::normalize(&path);
+            let path = normalize(&path);
             let is_override = number > 0 && (earlier_names.contains(&name) || path.starts_with("/etc"));
             if is_override || !(kind.is_file() || kind.is_gnu_sparse()) {
                 continue;
@@ -423,6 +440,26 @@ mod tests {
             archive.append_data(&mut header, path, text.as_bytes()).unwrap();
         }
         archive.into_inner().unwrap()
+    }
+
+    #[test]
+    fn package_accepts_only_its_own_archive() {
+        let own = archive(&["qemu", "libz.so"], "text");
+        let twin = archive(&["qemu", "libother.so"], "text");
+        let build = format!("qemu-arm-7.2.0-{}", &Hash::of(b"text").to_string()[..12]);
+        let package = package_name(&build, Hash::of(&own));
+        let spec = r#"{"version": "7.2.0", "program": "/qemu", "machine_type": "", "arguments": [], "files": [],
+            "disks": [], "icount": "", "roles": "tap", "memory_bytes": 0}"#;
+        let spec: QemuSpec = serde_json::from_str(spec).unwrap();
+        for (name, tars, is_accepted) in [
+            (&package, vec![&own], true),
+            (&package, vec![&twin], false),
+            (&package, vec![&own, &twin], false),
+            (&build, vec![&own, &twin], true),
+        ] {
+            let result = extract(tempfile::tempdir().unwrap().path(), name, &spec, &[], &tars);
+            assert_eq!(result.is_ok(), is_accepted, "{name}: {result:?}");
+        }
     }
 
     #[test]

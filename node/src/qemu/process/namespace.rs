@@ -12,6 +12,7 @@ use rustix::mount::{
 };
 use rustix::process::{chdir, getegid, geteuid, pivot_root};
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set, set_no_new_privs};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -77,6 +78,9 @@ pub fn enter(arguments: &[OsString]) -> Result<Infallible> {
     let relative_scratch =
         scratch.strip_prefix("/").context("the scratch directory is not an absolute path")?;
     bind_entries(&emulator_dir.join("files"), &root, relative_scratch)?;
+    // The uploader's loader may have found a library through its cache or its environment, which are missing here.
+    let library_path =
+        std::env::join_paths(directories_with_files(&emulator_dir.join("files"), "/".as_ref())?)?;
     fs::create_dir_all(root.join("dev"))?;
     fs::create_dir_all(root.join("proc"))?;
     fs::create_dir_all(root.join("tmp"))?;
@@ -103,11 +107,28 @@ pub fn enter(arguments: &[OsString]) -> Result<Infallible> {
     }
     set_no_new_privs(true)?;
     let mut command = Command::new(program);
-    command.args(arguments).env_remove("HEDDLE_ROOM_TAP").env_remove("PATH");
+    command
+        .args(arguments)
+        .env_remove("HEDDLE_ROOM_TAP")
+        .env_remove("PATH")
+        .env("LD_LIBRARY_PATH", library_path);
     if let Some(tap) = std::env::var_os("HEDDLE_ROOM_TAP").filter(|tap| !tap.is_empty()) {
         command.env("LD_PRELOAD", tap);
     }
     Err(command.exec()).with_context(|| format!("cannot start {}", Path::new(program).display()))
+}
+
+/// Returns the directories in `dir` that contain a file, at the paths that they have if `dir` is mounted at `target`.
+fn directories_with_files(dir: &Path, target: &Path) -> Result<BTreeSet<PathBuf>> {
+    let mut found = BTreeSet::new();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        match entry.file_type()?.is_dir() {
+            true => found.extend(directories_with_files(&entry.path(), &target.join(entry.file_name()))?),
+            false => _ = found.insert(target.into()),
+        }
+    }
+    Ok(found)
 }
 
 /// Moves this process, which must have only one thread, into a new mount namespace. Then mounts the first file of each

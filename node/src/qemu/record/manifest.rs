@@ -5,6 +5,7 @@ use crate::files::blocks::put_image;
 use crate::files::disk_image::DiskImage;
 use crate::files::input_file;
 use crate::qemu::install::firmware;
+use crate::qemu::install::package::Package;
 use crate::qemu::install::wrapper::with_wrapper_mark;
 use crate::qemu::process::device_log::with_mark_for;
 use crate::qemu::process::heap::with_zeroed_slack;
@@ -79,9 +80,12 @@ pub(crate) async fn prepare(
             with_mark_for(build.capabilities(), build.has_symbols, &plan.icount, has_chardevs)
         }
     };
+    let installed = Some(build.clone()).filter(|build| !build.is_uploaded);
+    let package = tokio::task::spawn_blocking(move || Package::of(&installed?).ok()).await?;
     let mut spec = QemuSpec {
         version: build.recorded_version(),
         program: build.recorded_program(),
+        package: package.map(|package| package.name),
         machine_type: build.machine_type(&plan.machine)?,
         arguments: plan.arguments.clone(),
         files,
@@ -111,7 +115,7 @@ pub(crate) async fn prepare(
         name: name.unwrap_or_else(|| format!("qemu-{}", id.short())),
         labels,
         created_unix_ms: unix_ms(),
-        build: build.name.clone(),
+        build: build.recorded_name().into(),
         emulator: EmulatorSpec::Qemu(spec),
         is_tail: false,
     };

@@ -360,6 +360,7 @@ fn expands_placeholders_and_isolates_networks() {
     let spec = |line: &str| QemuSpec {
         version: "7.2.22".into(),
         program: "qemu-system-x86_64".into(),
+        package: None,
         machine_type: "pc-i440fx-7.2".into(),
         arguments: line.split_whitespace().map(String::from).collect(),
         files: vec![],

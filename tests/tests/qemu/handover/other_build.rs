@@ -70,7 +70,7 @@ fn closest_build_runs_and_every_command_says_so() {
     let hunted = laptop.sh(&format!("heddle hunt bad --against ../bin/{QEMU}")).expect(6);
     assert!(hunted.err.contains(&format!("a closer comparison needs {build}")), "{}", hunted.err);
     laptop.sh(&format!("printf '#!/bin/sh\\nexec {QEMU} \"$@\"' > wrapper; /bin/chmod +x wrapper")).expect(0);
-    laptop.sh("heddle replay bad --against ./wrapper").expect(2);
+    laptop.sh("heddle replay bad --against ./wrapper").expect(0);
     broken_build(&laptop, "../broken");
     let diverged = laptop.sh(&format!("heddle replay hung --against ../broken/{QEMU}")).expect(3);
     assert!(diverged.out.contains(&remark), "{}", diverged.out);

@@ -1,5 +1,5 @@
 //! Tests that a stored QEMU includes its loadable modules, even if each host that uploads it has only some of
-//! them.
+//! them, and that a candidate runs its own modules and libraries.
 
 use super::{Files, X86};
 use heddle_cli::cluster::Cluster;
@@ -7,8 +7,10 @@ use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_node::qemu::install::uploaded::{check_namespaces, ensure_stored, pack};
 use heddle_proto::{Manifest, v1};
-use heddle_tests::{program, qemu_path, qemu_prefix, run, skip, three_replicas};
-use std::path::Path;
+use heddle_tests::qemu_copy::{self, Bug, write_program};
+use heddle_tests::{Embedded, packaged, program, qemu_path, qemu_prefix, run, skip, three_replicas};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The directory of Debian's modules, relative to the installation prefix.
@@ -29,6 +31,68 @@ fn install(prefix: &Path, modules: &[&str]) {
     for module in modules {
         std::fs::copy(Path::new(&qemu_prefix()).join(MODULES).join(module), dir.join(module)).unwrap();
     }
+}
+
+/// Copies the installed QEMU into `prefix` with an accelerator that crashes at the first interrupt, or with a harmless change.
+fn twin(prefix: &Path, is_broken: bool) -> PathBuf {
+    let bug = match is_broken {
+        true => Bug::Crashes("tcg_handle_interrupt"),
+        false => Bug::Renames(".gnu_debuglink", ".gnu_debuglinc"),
+    };
+    qemu_copy::with_bug_in_module(qemu_path("x86_64"), prefix, TCG, bug)
+}
+
+#[test]
+fn name_of_a_candidate_covers_its_modules_and_libraries() {
+    let dir = tempfile::tempdir().unwrap();
+    let prefix = dir.path().join("qemu");
+    let binary = twin(&prefix, false);
+    let build = QemuBuild::probe(&binary).unwrap().name;
+    let name = |program: &Path| {
+        let probed = QemuBuild::probe(program).unwrap();
+        assert_eq!(probed.name, build);
+        probed.into_candidate().map(|candidate| candidate.name)
+    };
+    let wrapper = |setting: &str| {
+        let path = dir.path().join("wrapper");
+        write_program(&path, format!("#!/bin/sh\n{setting} exec {} \"$@\"\n", binary.display()).as_bytes());
+        path
+    };
+    let original = name(&binary).unwrap();
+    let mut seen = BTreeSet::from([original.clone()]);
+
+    // Only the contents of a library count, and not its directory.
+    let library = dir.path().join("libpixman-1.so.0");
+    let bytes = std::fs::read(packaged("/usr/lib/x86_64-linux-gnu/libpixman-1.so.0")).unwrap();
+    std::fs::write(&library, &bytes).unwrap();
+    let with_library = wrapper(&format!("LD_LIBRARY_PATH={}:$LD_LIBRARY_PATH", dir.path().display()));
+    assert_eq!(name(&with_library).unwrap(), original);
+    std::fs::write(&library, [bytes, vec![0]].concat()).unwrap();
+    assert!(seen.insert(name(&with_library).unwrap()), "a library was changed in place");
+
+    std::fs::copy(Path::new(&qemu_prefix()).join(MODULES).join(TCG), dir.path().join(TCG)).unwrap();
+    let with_module = wrapper(&format!("QEMU_MODULE_DIR={}", dir.path().display()));
+    assert!(seen.insert(name(&with_module).unwrap()), "one module comes from another directory");
+
+    std::fs::copy(dir.path().join(TCG), prefix.join(MODULES).join(TCG)).unwrap();
+    assert_ne!(name(&binary).unwrap(), original, "a module was changed in place");
+}
+
+#[test]
+fn candidate_with_a_rebuilt_module_diverges_from_the_original() {
+    let embedded = Embedded::default();
+    let files = Files::new();
+    let prefix = PathBuf::from(files.path("qemu"));
+    let heddle = |line: &str| {
+        let mut command = embedded.command_with_qemu(&prefix.join("bin").join(X86));
+        run(command.env("XDG_CACHE_HOME", files.path("cache")).args(line.split(' ')), b"")
+    };
+    let qemu = twin(&prefix, false).display().to_string();
+    heddle(&format!("record qemu --name g -- {qemu} {}", files.tick()[1..].join(" "))).expect(0);
+    twin(&prefix, true);
+    // The candidate is first on the PATH. If it were also the baseline, the verdict would be `unreplayable`.
+    let report = heddle(&format!("replay g --against {qemu} -o json")).expect(3).json();
+    assert_eq!(report["verdict"], "diverged");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -105,6 +169,12 @@ async fn node_without_qemu_uses_modules_that_were_stored_later() {
         let labelled: Vec<_> = manifests.filter(|copy| copy.labels.contains_key(key)).collect();
         assert_eq!((rows.len(), labelled.len()), (4, 1));
         assert!(!both.contains(&labelled[0].id));
+    }
+
+    // Neither the stored build nor an earlier candidate at the same path runs in the place of a candidate.
+    for (is_broken, code) in [(false, 0), (true, 3)] {
+        let candidate = twin(&prefix, is_broken).display().to_string();
+        heddle(&["replay", "gpu", "--against", &candidate, "--label", "team=display"]).expect(code);
     }
     cluster.stop().await;
 }

@@ -264,7 +264,7 @@ fn replay_uses_the_wrapper_options_of_its_recording() {
             heddle(first, intel, line).expect(0);
         }
     }
-    heddle(&wrapper, intel, &format!("replay bare --against {}", wrapper.display())).expect(2);
+    heddle(&wrapper, intel, &format!("replay bare --against {}", wrapper.display())).expect(3);
     assert!(
         heddle(&bare, intel, "export wrapped --qemu-log log").expect(0).out.contains("x86_64 -cpu Nehalem -")
     );

@@ -6,6 +6,7 @@ use crate::delivery::store_empty;
 use crate::error::Unsupported;
 use crate::files::blocks::{BlockCache, put_image};
 use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::package::Package;
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use heddle_link::clock::unix_ms;
@@ -38,6 +39,7 @@ pub async fn store_plugin(
     let spec = QemuSpec {
         version: String::new(),
         program: String::new(),
+        package: None,
         machine_type: String::new(),
         arguments: vec![],
         files: vec![put_image(store, id, file_name, library).await?],
@@ -97,7 +99,9 @@ impl UploadedEmulators {
         if build.is_uploaded {
             return Ok(build);
         }
-        let key = vec![RecordingId::from_slice(&Hash::of(build.name.as_bytes()).0[..16])?];
+        let installed = build.clone();
+        let package = tokio::task::spawn_blocking(move || Package::of(&installed)).await??;
+        let key = vec![RecordingId::from_slice(&Hash::of(package.name.as_bytes()).0[..16])?];
         let mut unpacked = self.unpacked.lock().await;
         if let Some(cached) = unpacked.get(&key) {
             return Ok(cached.build.clone());
