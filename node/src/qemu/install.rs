@@ -8,7 +8,7 @@ pub mod firmware;
 mod former_names;
 mod loader;
 pub mod offer;
-pub(crate) mod package;
+mod package;
 mod probe;
 mod questions;
 mod search;

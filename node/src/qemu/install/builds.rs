@@ -2,7 +2,6 @@
 //! executable.
 
 use crate::error::Unsupported;
-use crate::qemu::install::package::Package;
 use crate::qemu::process::Launch;
 use crate::qemu::process::device_log::logs_devices;
 use crate::qemu::process::ring::TapMode;
@@ -14,7 +13,7 @@ use heddle_qemu::capabilities::{Capabilities, Quirk, SANDBOX, UNKNOWN_ARCH, Vers
 use heddle_qemu::command::Target;
 use heddle_qemu::log::Dialect;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::process::Stdio;
 
@@ -226,6 +225,20 @@ impl QemuBuild {
         };
         self.machine_types.get(name).cloned().ok_or_else(unknown)
     }
+}
+
+/// The files that a program on this host runs; see [`super::package`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Package {
+    /// The name. Its hash covers the names and contents of `files`, a wrapper's options, and the paths of the firmware
+    /// directories. Firmware is read when a guest starts, so its path is enough to select the right program.
+    pub(crate) name: String,
+    /// The executable, the modules and the libraries.
+    pub(super) files: BTreeSet<PathBuf>,
+    /// The modules that a replay can load.
+    pub(super) modules: BTreeSet<PathBuf>,
+    /// A hash of the files' metadata before they were read, and of the settings that selected them.
+    pub(super) stamp: Hash,
 }
 
 /// The error for a machine type that QEMU does not have.

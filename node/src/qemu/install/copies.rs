@@ -9,9 +9,8 @@
 //! `NAME` is the [package](super::package) that was copied, because a rebuild may change only a module. A copy lacks the options
 //! of a wrapper, so it is then named after the build.
 
-use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::builds::{Package, QemuBuild};
 use crate::qemu::install::cache;
-use crate::qemu::install::package::Package;
 use crate::qemu::install::search::probe_command;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_proto::Hash;

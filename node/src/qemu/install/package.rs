@@ -4,31 +4,15 @@
 //! A build's name covers only the executable, so that a recording finds its build on another host or after an update of a
 //! library. A candidate must be exactly what the user has named, so it goes by the name of its package, `BUILD.HASH`.
 
-use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::builds::{Package, QemuBuild};
 use crate::qemu::install::{cache, loader};
 use anyhow::{Context, Result, bail};
 use heddle_proto::Hash;
 use heddle_proto::qemu::package_name;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 
 /// The environment variables that choose QEMU's libraries and modules.
 const VARIABLES: [&str; 2] = ["LD_LIBRARY_PATH", "QEMU_MODULE_DIR"];
-
-/// The files that a program on this host runs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Package {
-    /// The name. Its hash covers the names and contents of `files`, a wrapper's options, and the paths of the firmware
-    /// directories. Firmware is read when a guest starts, so its path is enough to select the right program.
-    pub(crate) name: String,
-    /// The executable, the modules and the libraries.
-    pub(super) files: BTreeSet<PathBuf>,
-    /// The modules that a replay can load.
-    pub(super) modules: BTreeSet<PathBuf>,
-    /// The result of [`Package::current_stamp`] before the files were read.
-    stamp: Hash,
-}
 
 impl Package {
     /// Returns the package of `build`. Runs the program only if a file or one of the [`VARIABLES`] has changed.

@@ -19,9 +19,8 @@ mod plugins;
 
 use crate::delivery::store_empty;
 use crate::files::blocks::{BlockCache, put_image};
-use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::builds::{Package, QemuBuild};
 use crate::qemu::install::loader::normalize;
-use crate::qemu::install::package::Package;
 use crate::qemu::process::namespace::write_launch_script;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::boxed;

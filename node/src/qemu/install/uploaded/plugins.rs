@@ -5,8 +5,7 @@ use super::{EMULATOR, UploadedEmulators, pack_executable, remember, stored_copie
 use crate::delivery::store_empty;
 use crate::error::Unsupported;
 use crate::files::blocks::{BlockCache, put_image};
-use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::install::package::Package;
+use crate::qemu::install::builds::{Package, QemuBuild};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use heddle_link::clock::unix_ms;
