@@ -1,5 +1,6 @@
 //! Events, which are the non-deterministic inputs of an execution, and their positions in the log.
 
+pub mod action;
 pub mod output;
 
 use crate::{Hash, QemuEvent};

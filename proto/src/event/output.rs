@@ -6,11 +6,13 @@
 //!   + 0x80    a long write: u8 descriptor, its first bytes, u64 length, u64 hash of all bytes
 //!   4         the final state, as text
 //!   5         u16 exit code
+//!   6 to 14   see [`super::action`]
 //! ```
 //!
 //! `node/tap/output.rs` writes them. A record is stored as a [`QemuEvent::Raw`], so that a release that does not know it
 //! refuses to replay the recording, instead of passing the record to QEMU and reporting a divergence.
 
+use super::action::{Action, WATCHED, Watched};
 use crate::{Body, QemuEvent};
 use std::fmt;
 
@@ -33,6 +35,10 @@ pub enum Output<'a> {
     FinalState(&'a [u8]),
     /// The code with which the guest made QEMU exit.
     Exit(u16),
+    /// The kinds of action that the log has. The record precedes the first instruction, since release 0.9.0.
+    Watched(Watched),
+    /// An action of a device. It belongs to no other event.
+    Action(Action<'a>),
 }
 
 /// One write of a guest.
@@ -81,6 +87,8 @@ impl<'a> Output<'a> {
         let destination = match kind {
             FINAL_STATE => return Some(Output::FinalState(rest)),
             EXIT => return Some(Output::Exit(u16::from_be_bytes(rest.try_into().ok()?))),
+            WATCHED => return Some(Output::Watched(Watched(u8::from_be_bytes(rest.try_into().ok()?)))),
+            _ if (WATCHED..IS_LONG).contains(&kind) => return Action::decode(kind, rest).map(Output::Action),
             _ => *destinations.get(usize::from(kind & !IS_LONG))?,
         };
         let (&descriptor, bytes) = rest.split_first()?;
@@ -106,6 +114,8 @@ impl<'a> Output<'a> {
             }
             Output::FinalState(text) => [&[FINAL_STATE], text].concat(),
             Output::Exit(code) => [&[EXIT][..], &code.to_be_bytes()].concat(),
+            Output::Watched(Watched(bits)) => vec![WATCHED, bits],
+            Output::Action(action) => action.encode(),
         };
         let data = [&[RECORD][..], &(rest.len() as u32).to_be_bytes(), &rest].concat();
         Body::Qemu(QemuEvent::Raw { data })
@@ -121,6 +131,8 @@ impl fmt::Display for Output<'_> {
             Output::Write(Write { bytes, .. }) => write!(f, "output \"{}\"", bytes.escape_ascii()),
             Output::FinalState(text) => write!(f, "final state {}", crate::Hash::of(text).short()),
             Output::Exit(code) => write!(f, "exit code {code}"),
+            Output::Watched(_) => f.write_str("start of the devices' actions"),
+            Output::Action(action) => action.fmt(f),
         }
     }
 }
@@ -128,21 +140,31 @@ impl fmt::Display for Output<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::event::action::{Timer, Transfer, TransferKind};
 
     #[test]
     fn decodes_the_stored_layout_and_rejects_truncated_records() {
         let short = Write { destination: Destination::Port, descriptor: 7, bytes: b"ok", whole: None };
         let long = Write { destination: Destination::HostFile, whole: Some((9, 5)), ..short };
+        let kind = TransferKind::Write;
+        let transfer = Transfer { kind, device: b"d0", offset: 512, bytes: 9, hash: 5, start: b"ok" };
+        let timer = Timer { is_on_host_clock: true, due_ns: 258, device: b"rtc" };
         for (output, bytes) in [
             (Output::Write(short), &b"\xf0\0\0\0\x04\x00\x07ok"[..]),
             (Output::Write(long), b"\xf0\0\0\0\x14\x82\x07ok\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\x05"),
             (Output::FinalState(b"x"), b"\xf0\0\0\0\x02\x04x"),
             (Output::Exit(258), b"\xf0\0\0\0\x03\x05\x01\x02"),
+            (Output::Watched(Watched(15)), b"\xf0\0\0\0\x02\x06\x0f"),
+            (
+                Output::Action(Action::Transfer(transfer)),
+                b"\xf0\0\0\0\x1e\x08\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\x05\x02d0ok",
+            ),
+            (Output::Action(Action::Timer(timer)), b"\xf0\0\0\0\x0c\x0e\0\0\0\0\0\0\x01\x02rtc"),
         ] {
             assert_eq!(Output::decode(bytes), Some(output));
             assert_eq!(output.to_event(), Body::Qemu(QemuEvent::Raw { data: bytes.into() }));
             assert!((0..bytes.len()).all(|end| Output::decode(&bytes[..end]).is_none()));
         }
-        assert_eq!(Output::decode(b"\xf0\0\0\0\x02\x09x"), None);
+        assert_eq!(Output::decode(b"\xf0\0\0\0\x02\x0fx"), None);
     }
 }

@@ -1,6 +1,7 @@
 //! The comparisons that a candidate emulator must pass, and the waivers that let it pass if one is impossible.
 
 use super::Verdict;
+use crate::event::action::{Action, TransferKind, Watched};
 use crate::v1;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -46,6 +47,30 @@ impl Comparison {
             Comparison::Folders => "writes to shared folders",
             Comparison::Timers => "timers",
         }
+    }
+
+    /// Returns the comparison that `action` belongs to.
+    pub fn of(action: &Action) -> Comparison {
+        let Action::Transfer(transfer) = action else { return Comparison::Timers };
+        match transfer.kind {
+            TransferKind::Packet => Comparison::Packets,
+            TransferKind::FolderRequest => Comparison::Folders,
+            TransferKind::Write | TransferKind::Zeros | TransferKind::Discard | TransferKind::Flush => {
+                Comparison::Disks
+            }
+        }
+    }
+
+    /// Returns whether the `watched` actions of a run include those for this comparison.
+    pub fn is_among(self, watched: Watched) -> bool {
+        let bit = match self {
+            Comparison::Output => 0,
+            Comparison::Packets => 1,
+            Comparison::Disks => 2,
+            Comparison::Folders => 4,
+            Comparison::Timers => 8,
+        };
+        watched.0 & bit != 0
     }
 
     /// Returns the comparisons that one of `verdicts` lists as not compared.

@@ -8,7 +8,8 @@
 //!   instructions executed before it, so a replay would shut down too early.
 //! - Events that the vCPU thread logged between a reset request and the reset are moved before the request,
 //!   because the main loop would not wait for them in a replay.
-//! - The records of the guest's output are omitted.
+//! - The records of the guest's output are omitted, but not the INSTRUCTION records before them. So the feed has the same
+//!   stretches of instructions as the events, which the choice of snapshots relies on.
 //! - A stored 9p reply is expanded. The feed only names its blocks, and the caller inserts their contents.
 //!
 //! Each event keeps its original index, so that an offset in the feed can be mapped to a position in the
@@ -112,6 +113,11 @@ pub fn is_output(event: &Event) -> bool {
     Output::from_event(&event.body).is_some()
 }
 
+/// Returns whether `event` is the record of a device's action. Such a record can lie between any two of QEMU's events.
+pub fn is_action(event: &Event) -> bool {
+    matches!(Output::from_event(&event.body), Some(Output::Action(_)))
+}
+
 /// Returns whether events like this one are logged when QEMU exits. A feed ends before those.
 pub fn is_closing(event: &Event) -> bool {
     matches!(event.body, Body::End | Body::Qemu(QemuEvent::Shutdown { .. } | QemuEvent::Instruction))
@@ -172,6 +178,7 @@ pub fn stray_reads(events: &[Event], from_icount: u64) -> Vec<usize> {
                 }
             }
             (Body::Clock { .. }, _) => {}
+            (_, Role::Iothread) if is_action(event) => {}
             (Body::Checkpoint(ResetRequested), _) => reset = Some(event.icount),
             (Body::Checkpoint(ClockVirtualRt | ClockWarpStart), _) | (_, Role::Vcpu) => cause = None,
             _ => cause = Some(event.icount),
@@ -235,7 +242,11 @@ fn encode(
     };
     for (at, event) in feed_order(events) {
         let index = bounds.first_event + at as u64;
-        if skipped(index) || is_output(event) {
+        if skipped(index) {
+            continue;
+        }
+        if is_output(event) {
+            encode_instructions(&mut feed.bytes, &mut icount, event.icount)?;
             continue;
         }
         if matches!(event.body, Body::Qemu(QemuEvent::Shutdown { .. })) {
@@ -287,10 +298,11 @@ fn feed_order(events: &[Event]) -> impl Iterator<Item = (usize, &Event)> {
 /// Counts the vCPU's events between a reset request at `icount` and the reset. `events` start after the request.
 fn count_before_reset(events: &[Event], icount: u64) -> usize {
     // These can be of any kind. For example, a vCPU takes a pending interrupt before it notices that it must stop.
-    let count = events.iter().take_while(|event| event.role == Role::Vcpu && event.icount == icount).count();
+    let is_before = |event: &&Event| (event.role == Role::Vcpu || is_action(event)) && event.icount == icount;
+    let count = events.iter().take_while(is_before).count();
     // In QEMU 10, some devices read the clock before the tap learns of the reset.
     let is_read = |event: &&Event| event.role == Role::Iothread && matches!(event.body, Body::Clock { .. });
-    let next = events[count..].iter().find(|event| !is_read(event));
+    let next = events[count..].iter().find(|event| !is_read(event) && !is_action(event));
     if let Some((TapRecord::Reset, _)) = next.and_then(|event| TapRecord::from_event(&event.body)) {
         return count;
     }
