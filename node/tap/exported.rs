@@ -91,13 +91,23 @@ pub fn at_stop_and_start(handler: Handler) -> Option<()> {
     Some(())
 }
 
+/// Like [`at_stop_and_start`], but QEMU calls `handler` after the devices' handlers when the guest resumes, and before them
+/// when it stops.
+pub fn closest_to_running(handler: Handler) -> Option<()> {
+    add_with_priority(handler, null_mut(), c_int::MAX)
+}
+
 /// Like [`at_stop_and_start`], but QEMU calls `handler` both before and after all other handlers. When the guest resumes, the
 /// calls get `arguments` in their order.
 pub fn around_stop_and_start(handler: Handler, arguments: [*mut c_void; 2]) -> Option<()> {
+    add_with_priority(handler, arguments[0], c_int::MIN)?;
+    add_with_priority(handler, arguments[1], c_int::MAX)
+}
+
+fn add_with_priority(handler: Handler, argument: *mut c_void, priority: c_int) -> Option<()> {
     // SAFETY: this is the type that QEMU declares.
     let add: extern "C" fn(Handler, *mut c_void, c_int) -> *mut c_void =
         unsafe { symbol(c"qemu_add_vm_change_state_handler_prio")? };
-    add(handler, arguments[0], c_int::MIN);
-    add(handler, arguments[1], c_int::MAX);
+    add(handler, argument, priority);
     Some(())
 }

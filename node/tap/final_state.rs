@@ -7,7 +7,7 @@ use super::exported::symbol;
 use super::internals::{CPU_STATE_WORDS, DUMP_ALL_REGISTERS, Opaque};
 use super::output::{self, Kind, mix};
 use super::runtime::SetOnce;
-use super::{File, header, is_recording, overlays, syscall};
+use super::{File, actions, header, is_recording, overlays, syscall};
 use core::ffi::{c_char, c_int, c_long, c_void};
 use core::ptr::null_mut;
 use core::slice::from_raw_parts;
@@ -69,6 +69,7 @@ pub fn report() {
         let Some(header) = header().filter(|_| !file.is_null()) else { return };
         // No replay reaches a state that follows unlogged events.
         if header.has_unlogged_events.load(Ordering::Relaxed) == 0 && overlays::finish_requests().is_some() {
+            actions::deliver_reads();
             // The first read of RISC-V's `mideleg` changes it, and the user's monitor may have made that read.
             write_registers(file);
             rewind(file);

@@ -100,6 +100,33 @@ functions! {
         replay_checkpoint(c_int) -> bool;
         replay_save_clock(c_int, i64, i64) -> i64;
     }
+    /// The function that fires the due timers of a group of lists.
+    TimerLists {
+        timerlistgroup_run_timers(Opaque) -> bool;
+    }
+    /// What the reports of all devices' actions need.
+    Actions {
+        replay_mutex_locked() -> bool;
+        replay_events_enabled() -> bool;
+        replay_save_instructions();
+        qemu_get_cpu(c_int) -> Opaque;
+        icount_update(Opaque);
+        iov_size(*const IoVec, c_uint) -> usize;
+        iov_to_buf_full(*const IoVec, c_uint, usize, *mut u8, usize) -> usize;
+        iov_from_buf_full(*const IoVec, c_uint, usize, *const u8, usize) -> usize;
+        object_class_by_name(*const c_char) -> Opaque;
+    }
+    /// The guest's drives, their nodes, and the drivers of those.
+    Drives {
+        blk_all_next(Opaque) -> Opaque;
+        blk_bs(Opaque) -> Opaque;
+        blk_name(Opaque) -> *const c_char;
+        blk_get_attached_dev(Opaque) -> Opaque;
+        bdrv_get_format_name(Opaque) -> *const c_char;
+        bdrv_primary_child(Opaque) -> *const Opaque;
+        bdrv_find_format(*const c_char) -> Opaque;
+        g_strdup(*const c_char) -> *const c_char;
+    }
     /// The means to wake the vCPU thread for queued events.
     WakeUps {
         main_loop_poll_add_notifier(*mut Notifier);
@@ -197,6 +224,7 @@ functions! {
         pdu_submit(*mut Pdu, *const u8);
         co_run_in_worker_bh(Opaque);
         qemu_coroutine_enter(Opaque);
+        object_property_get_str(Opaque, *const c_char, Opaque) -> *const c_char;
     }
 }
 
@@ -208,8 +236,10 @@ pub const REPLAY_STATE: &CStr = c"replay_state";
 pub const REPLAY_STATE_WORDS: usize = 12;
 /// The variable with the function through which QEMU takes its main lock, and its name in earlier versions.
 pub const LOCK_HOOKS: [&CStr; 2] = [c"bql_mutex_lock_func", c"qemu_bql_mutex_lock_func"];
-/// The type of that function.
+/// The type of that function, and of the next.
 pub type Lock = unsafe extern "C" fn(Opaque, *const c_char, c_int);
+/// The variable with the function through which QEMU takes any other mutex.
+pub const MUTEX_HOOK: &CStr = c"qemu_mutex_lock_func";
 /// The variable that says whether QEMU records or replays, and its value for the former.
 pub const REPLAY_MODE: &CStr = c"replay_mode";
 pub const RECORD_MODE: c_int = 1;
@@ -266,12 +296,20 @@ pub struct Timer {
     pub callback: Option<Callback>,
     pub opaque: Opaque,
     pub next: *mut Timer,
-    attributes: c_int,
+    pub attributes: c_int,
     scale: c_int,
 }
 
-/// `QEMU_CLOCK_VIRTUAL`.
+/// The variable with the main loop's list of timers for each clock.
+pub const MAIN_TIMER_LISTS: &CStr = c"main_loop_tlg";
+/// The offset of the lock in a `QEMUTimerList`, and the number of words among which the pointer to its first timer lies.
+pub const LIST_LOCK: usize = 8;
+pub const LIST_WORDS: usize = 12;
+
+/// `QEMU_CLOCK_REALTIME`, `QEMU_CLOCK_VIRTUAL` and `QEMU_CLOCK_HOST`.
+pub const REAL_CLOCK: c_int = 0;
 pub const GUEST_CLOCK: c_int = 1;
+pub const HOST_CLOCK: c_int = 2;
 /// `QEMU_CLOCK_MAX`.
 pub const CLOCKS: c_int = 4;
 /// `QEMU_TIMER_ATTR_EXTERNAL`. QEMU 11.1 keeps an overdue timer in its list only if it has this attribute.
@@ -279,7 +317,7 @@ pub const EXTERNAL: c_int = 1;
 /// The time for which virtio-serial sets its timer after loading a snapshot.
 pub const SERIAL_DUE_AT: i64 = 1;
 
-/// The variable with the state of the clocks, and the indexes of three of its 64-bit words.
+/// The variable with the state of the clocks, and the indexes of four of its 64-bit words.
 const TIMERS_STATE: &CStr = c"timers_state";
 /// `qemu_icount_bias`, the part of the guest's time that instructions do not account for.
 pub const CLOCK_BIAS: usize = 5;
@@ -287,6 +325,10 @@ pub const CLOCK_BIAS: usize = 5;
 pub const PENDING_WARP: usize = 6;
 /// `cpu_clock_offset`, the difference between the virtual real-time clock and the host's.
 pub const CLOCK_OFFSET: usize = 7;
+/// `qemu_icount`, the number of instructions that QEMU has accounted for.
+pub const EXECUTED: usize = 8;
+/// `MAX_ICOUNT_SHIFT`.
+pub const SHIFT_MAX: u32 = 10;
 /// The variable with the mode of icount, and its value for `shift=auto`.
 pub const USE_ICOUNT: &CStr = c"use_icount";
 const ADAPTIVE_ICOUNT: c_int = 2;
@@ -298,7 +340,7 @@ pub const LOGGED_VIRTUAL_RT: c_int = 1;
 /// QEMU's variables for the guest's time.
 pub struct Clock {
     /// The first words of `timers_state`.
-    pub state: &'static [AtomicI64; CLOCK_OFFSET + 1],
+    pub state: &'static [AtomicI64; EXECUTED + 1],
     mode: &'static AtomicI32,
 }
 
@@ -337,6 +379,42 @@ pub struct IoVec {
     pub bytes: usize,
 }
 
+/// `QEMUIOVector`.
+#[repr(C)]
+pub struct IoVector {
+    pub parts: *const IoVec,
+    pub count: c_uint,
+    _padding: c_uint,
+    /// The capacity of `parts`, or -1 if QEMU does not own them.
+    capacity: c_int,
+    unused: Opaque,
+    bytes: usize,
+}
+
+impl IoVector {
+    /// Returns a vector of one part, which must outlive it.
+    pub fn of(part: &IoVec) -> IoVector {
+        IoVector {
+            parts: part,
+            count: 1,
+            _padding: 0,
+            capacity: -1,
+            unused: core::ptr::null_mut(),
+            bytes: part.bytes,
+        }
+    }
+}
+
+/// The number of words of a `BlockDriver` among which its functions for requests lie, and the greatest distance from the one that
+/// reads to the one that flushes.
+pub const DRIVER_WORDS: usize = 96;
+pub const FLUSH_DISTANCE_MAX: usize = 20;
+/// `BDRV_REQ_REGISTERED_BUF`, the flag of a request whose buffers are the guest's RAM.
+pub const REGISTERED_BUFFER: c_uint = 8;
+
+/// The index of `instance_size` among the words of a `TypeImpl`.
+pub const INSTANCE_BYTES: usize = 2;
+
 /// The start of `NetClientState`, which is a network card or its backend.
 #[repr(C)]
 pub struct NetClient {
@@ -345,7 +423,8 @@ pub struct NetClient {
     links: [Opaque; 2],
     pub peer: *mut NetClient,
     pub queue: *mut NetQueue,
-    names: [Opaque; 2],
+    model: Opaque,
+    pub name: *const c_char,
     description: [c_char; 256],
     pub flags: u8,
 }
@@ -354,6 +433,10 @@ pub struct NetClient {
 pub const CARD: c_int = 1;
 /// The flag of a card that has refused a packet, and gets no more until it asks for them.
 pub const RECEIVE_DISABLED: u8 = 1;
+/// `QEMU_NET_PACKET_FLAG_RAW`, the flag of a packet with which QEMU itself announces a card's address.
+pub const ANNOUNCEMENT: c_uint = 1;
+/// The index of `receive_iov` among the words of `NetFilterClass`.
+pub const RECEIVE_PACKET: usize = 16;
 /// `NET_BUFSIZE`.
 pub const PACKET_BYTES_MAX: usize = 4096 + 65536;
 

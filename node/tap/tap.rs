@@ -201,6 +201,7 @@ macro_rules! c_name {
     };
 }
 
+mod actions;
 mod after_event;
 mod blockers;
 mod budget;
@@ -429,6 +430,7 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     loaded_timers::remove_at_resume();
     initial_ram::replace_at_start();
     devices::take_over_at_start();
+    actions::watch_at_start();
     logged_commands::prepare();
     entropy::ignore_resumes();
     packets::keep();

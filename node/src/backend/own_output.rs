@@ -1,5 +1,5 @@
-//! Gets the output of a QEMU recording that does not hold it, as those of releases before 0.8.0 do not. A candidate is then
-//! compared with a replay on the recording's own emulator.
+//! Gets the values that a QEMU recording does not hold, from a replay on its own emulator. Recordings have the guest's console
+//! output since release 0.8.0, and the actions of its devices since 0.9.0.
 
 use super::Recording;
 use crate::control::Control;
@@ -8,44 +8,57 @@ use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::replay::output::is_write;
 use crate::qemu::replay::replay_and_keep;
 use crate::qemu::span::QemuSpan;
-use crate::qemu::span::ending::{Ending, Produced};
-use anyhow::Result;
+use crate::qemu::span::ending::Ending;
+use anyhow::{Result, ensure};
 use heddle_proto::qemu::is_other_release;
 use heddle_proto::verdict::TaskResult;
 
 impl Recording {
-    /// Replays `span` on the recording's own emulator. Returns `None` if the recording holds its output, or if that emulator
-    /// is missing or diverges.
-    pub(super) async fn own_output(
+    /// Makes `span` expect what the recording lacks, by replaying it on the recording's own emulator. Leaves it unchanged if
+    /// that emulator is missing or diverges.
+    pub(super) async fn add_own_output(
         &self,
-        span: &QemuSpan,
+        span: &mut QemuSpan,
         candidate: &QemuBuild,
         control: &Control,
-    ) -> Result<Option<Produced>> {
-        let has_results = span.can_include_ending() || span.events.iter().any(is_write);
-        if !has_results || span.has_output() || self.final_state().await?.is_some() {
-            return Ok(None);
+    ) -> Result<()> {
+        if span.watched_actions().is_some() {
+            return Ok(());
         }
+        let has_results = span.can_include_ending() || span.events.iter().any(is_write);
+        let lacks_output = has_results && !span.has_output() && self.final_state().await?.is_none();
         let build = match self.own_qemu().await {
-            Ok(build) if build.is_tapped => build,
+            Ok(build) if build.is_tapped && (lacks_output || build.has_symbols || build.is_uploaded) => build,
             Err(error) if !error.is::<Unsupported>() => return Err(error),
-            _ => return Ok(None),
+            _ => return Ok(()),
         };
         let is_other_release = is_other_release(&build.name, &candidate.name);
-        let mut span = span.clone();
-        span.include_any_ending();
+        let mut own_span = span.clone();
+        if lacks_output {
+            own_span.include_any_ending()
+        } else {
+            own_span.include_ending()
+        }
         let control = control.for_side_replay();
-        let replay =
-            move || replay_and_keep(&span, &build, &control).map(|(replayed, own, _)| (replayed.result, own));
+        let package = candidate.name.clone();
+        let replay = move || {
+            // The recording's build may be found in the candidate's own files, which cannot vouch for themselves.
+            ensure!(
+                !build.runs_package(&package),
+                "the recording's build is installed only as the candidate"
+            );
+            replay_and_keep(&own_span, &build, &control).map(|(replayed, own, _)| (replayed.result, own))
+        };
         match tokio::task::spawn_blocking(replay).await? {
-            Ok((TaskResult::Replay(verdict), mut own)) => {
+            Ok((TaskResult::Replay(verdict), mut own)) if verdict.is_match() => {
                 // Another release puts other tables into RAM, which must not fail a recording that has always matched on it.
                 own.state.iter_mut().filter(|_| is_other_release).for_each(String::clear);
-                Ok(verdict.is_match().then_some(own))
+                span.expect(own, lacks_output);
+                Ok(())
             }
             Err(error) if super::substitute::is_transient(&error) => Err(error),
             // The candidate may be the fix for whatever keeps the recording's own emulator from replaying it.
-            _ => Ok(None),
+            _ => Ok(()),
         }
     }
 

@@ -114,8 +114,8 @@ impl Backend for QemuBackend {
             let needs_trial = is_own && recording.needs_trial(&build);
             let mut span = fetch_restorable(recording, &build, bounds).await?;
             if build.is_tapped {
-                if !is_own && let Some(own) = recording.own_output(&span, &build, control).await? {
-                    span.expect(own);
+                if !is_own {
+                    recording.add_own_output(&mut span, &build, control).await?;
                 }
                 span.include_ending();
             }

@@ -1,8 +1,9 @@
-//! Replays a span of a QEMU recording, and verifies its thread roles, output, exit code and final state.
+//! Replays a span of a QEMU recording, and verifies its thread roles, output, devices' actions, exit code and final state.
 //!
 //! The replay starts at power-on or at a snapshot. At the end of the span QEMU *parks*: it has no more events
 //! to replay, but keeps running so that its state can be inspected. If the guest made QEMU exit, it does so again.
 
+mod actions;
 mod final_state;
 mod gaps;
 pub(crate) mod output;

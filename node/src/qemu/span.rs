@@ -1,5 +1,6 @@
 //! Fetches everything needed to replay a span of a QEMU recording.
 
+pub(crate) mod actions;
 pub(crate) mod ending;
 mod holds;
 pub mod launch;
@@ -18,6 +19,7 @@ use crate::qemu::snapshot::difference::{
 use crate::qemu::snapshot::{Captured, Root, read_root};
 use crate::qemu::target::has_quirk;
 use crate::qemu::turns::Turns;
+use actions::Actions;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use ending::{Ending, Writes};
@@ -80,6 +82,8 @@ pub struct QemuSpan {
     includes_ending: bool,
     /// The writes of a replay on the recording's own emulator, if the recording does not have their bytes.
     pub(crate) own_writes: Option<Arc<Writes>>,
+    /// The actions of such a replay, if the recording has none.
+    pub(crate) own_actions: Option<Arc<Actions>>,
     /// How the machine differs at power-on, if the span is to replay on another release of QEMU.
     pub(crate) power_on: Option<Arc<PowerOn>>,
     /// The plugin that QEMU loads.
@@ -191,6 +195,7 @@ impl QemuSpan {
             ending: None,
             includes_ending: false,
             own_writes: None,
+            own_actions: None,
             power_on: None,
             plugin: None,
             blocks,

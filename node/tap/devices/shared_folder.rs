@@ -12,6 +12,7 @@
 //! Numbers are big-endian. The *skew* is the file offset of a read, modulo the size of a page.
 
 use super::bottom_halves::scheduled;
+use crate::actions::{self, Buffer, Kind};
 use crate::exported::find_word;
 use crate::internals::{
     DEVICE_WORDS, Element, IoVec, Log, Opaque, PDUS, PUSH_AND_NOTIFY, Pdu, QUEUE_WORDS, Server,
@@ -21,6 +22,7 @@ use crate::own_records::{self, Tag};
 use crate::runtime::fail;
 use crate::semihosting::records::end_request;
 use crate::{PROT_READ_WRITE, VCPU, heap, is_recording, mmap64, thread};
+use core::ffi::CStr;
 use core::mem::transmute;
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicBool, AtomicPtr, AtomicU32, Ordering};
@@ -32,10 +34,11 @@ const PART_BYTES: usize = 1 << 20;
 const REPLY_BYTES_MAX: usize = 256 << 20;
 /// The size of the length, type and tag with which each 9p message starts.
 const MESSAGE_BYTES_MIN: usize = 7;
-/// The number of bytes of each request that a replay compares.
+/// The number of bytes of each request whose hash is in its reply.
 const CHECKED_BYTES: usize = 128;
 const T_ATTACH: u8 = 104;
 const T_READ: u8 = 116;
+const T_WRITE: u8 = 118;
 /// `MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE`.
 const MAP_ON_DEMAND: i32 = 0x4022;
 const UNANSWERED: u32 = u32::MAX;
@@ -46,6 +49,7 @@ type Handler = unsafe extern "C" fn(Opaque, Opaque);
 struct Share {
     next: *const Share,
     device: Opaque,
+    mount_tag: &'static CStr,
     /// QEMU's handler of the doorbell.
     handler: Handler,
     /// The device's array of elements, which the server follows in memory. It is null in a replay.
@@ -72,10 +76,12 @@ pub unsafe fn take_over(device: Opaque) -> Option<()> {
         }
         let queue = (virtio.virtio_get_queue)(device, 0);
         let handler = find_word(queue.cast(), QUEUE_WORDS, device)?.sub(1).replace(on_doorbell as Opaque);
+        let mount_tag = (server.object_property_get_str)(device, c"mount_tag".as_ptr(), null_mut());
         let share = core::ptr::NonNull::new(heap::malloc(size_of::<Share>()).cast::<Share>())?.as_ptr();
         share.write(Share {
             next: SHARES.swap(share, Ordering::Relaxed),
             device,
+            mount_tag: CStr::from_ptr(mount_tag.as_ref()?),
             handler: transmute::<Opaque, Handler>(handler),
             elements: null_mut(),
             transport: [null_mut(); TRANSPORT_WORDS],
@@ -122,6 +128,11 @@ unsafe extern "C" fn on_doorbell(device: Opaque, queue: Opaque) {
                 (virtio.virtqueue_unpop)(queue, element, 0);
                 (virtio.g_free)((&raw mut *element).cast());
                 return (share.handler)(device, queue);
+            }
+            if request[4] == T_WRITE || request_bytes == CHECKED_BYTES {
+                let whole = Buffer::of(element.request, element.request_buffers);
+                let whole = whole.data();
+                actions::report_transfer(Kind::FolderRequest, share.mount_tag, 0, whole.len() as u64, whole);
             }
             let bytes = match is_recording() {
                 true => write_reply(log, &request, serve(share, element, &request, room)),

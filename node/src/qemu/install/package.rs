@@ -82,7 +82,7 @@ impl QemuBuild {
     }
 
     /// Returns whether this program now runs the package `name`. This call blocks.
-    pub(super) fn runs_package(&self, name: &str) -> bool {
+    pub(crate) fn runs_package(&self, name: &str) -> bool {
         Package::of(self).is_ok_and(|package| package.name == name)
     }
 }

@@ -17,7 +17,7 @@ use heddle_proto::{Position, Role};
 use heddle_qemu::feed::Pin;
 use heddle_qemu::log::{Dialect, HEADER_BYTES};
 use heddle_qemu::roles::Thread;
-use layout::{Header, MAGIC, PROGRAM_BYTES, REPORT_BYTES, REPORT_END, VERSION};
+use layout::{Header, MAGIC, PROGRAM_BYTES, REPORT_BYTES, REPORT_END, REPORT_ICOUNT, VERSION};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use std::collections::VecDeque;
@@ -74,6 +74,8 @@ impl MonitorCommands {
 pub(crate) struct Report {
     /// The offset up to which QEMU had read the log.
     pub(crate) offset: u64,
+    /// The icount, if the record is that of a device's action.
+    pub(crate) icount: u64,
     /// An encoded [`heddle_proto::event::output::Output`].
     pub(crate) record: Vec<u8>,
 }
@@ -107,6 +109,8 @@ pub struct Ring {
     unfed_pins: VecDeque<Pin>,
     /// The start of a record whose other entries have not been taken from the mark ring.
     record: Vec<u8>,
+    /// The icount of the latest action.
+    action_icount: u64,
 }
 
 /// Writes the tap's shared library into `dir`, and returns its entry for `LD_PRELOAD`. That variable cannot hold a space
@@ -160,6 +164,7 @@ impl Ring {
             fed: 0,
             unfed_pins: VecDeque::new(),
             record: vec![],
+            action_icount: 0,
         }
     }
 
@@ -470,8 +475,10 @@ impl Ring {
         for entry in entries {
             match entry.to_le_bytes() {
                 [REPORT_END, ..] => {
-                    reports.push(Report { offset: entry >> 8, record: std::mem::take(&mut self.record) })
+                    let record = std::mem::take(&mut self.record);
+                    reports.push(Report { offset: entry >> 8, icount: self.action_icount, record })
                 }
+                [REPORT_ICOUNT, ..] => self.action_icount = entry >> 8,
                 [code @ REPORT_BYTES..=u8::MAX, bytes @ ..] => {
                     self.record.extend(bytes.iter().take((code - REPORT_BYTES).into()))
                 }

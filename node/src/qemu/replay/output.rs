@@ -7,7 +7,7 @@ use crate::qemu::process::ring::Report;
 use crate::qemu::replay::gaps::Gap;
 use crate::qemu::span::ending::Writes;
 use heddle_proto::event::output::{Destination, Output, Write};
-use heddle_proto::verdict::Side;
+use heddle_proto::verdict::{Comparison, Side};
 use heddle_proto::{Body, Divergence, DivergenceKind, Event, Position, QemuEvent, Role};
 use heddle_qemu::semihosting::HostCall;
 use std::collections::{BTreeSet, VecDeque};
@@ -90,7 +90,7 @@ impl OutputCheck {
     }
 
     /// Adds the tap's next reports.
-    pub(super) fn add_reports(&mut self, reports: Vec<Report>) {
+    pub(super) fn add_reports(&mut self, reports: impl IntoIterator<Item = Report>) {
         for report in reports {
             match Output::decode(&report.record) {
                 Some(Output::FinalState(text)) => {
@@ -176,7 +176,7 @@ impl OutputCheck {
         let Some(expected) = record.as_deref().and_then(decode) else {
             match found {
                 Some(found) => {
-                    self.gaps.insert(Gap::Output);
+                    self.gaps.insert(Gap::Of(Comparison::Output));
                     self.unrecorded.insert(logged.position.event, found);
                 }
                 // A print without a report is one of QEMU's own messages.
@@ -331,7 +331,7 @@ mod tests {
                 Logged { position, role: Role::Vcpu, is_to_port: true, end, last_good: position, expected };
             check.pass_event(end, Some(logged));
             let reports = found.split('+').filter_map(encode);
-            check.add_reports(reports.map(|record| Report { offset: end + 5, record }).collect());
+            check.add_reports(reports.map(|record| Report { offset: end + 5, icount: 0, record }));
         }
         check.pass_event(u64::MAX, None);
         check
@@ -375,7 +375,7 @@ mod tests {
     #[test]
     fn names_the_writes_that_it_cannot_compare() {
         let old = check(false, &["", ""], &["1a", "1b"]);
-        assert_eq!(old.gaps, [Gap::Output].into());
+        assert_eq!(old.gaps, [Gap::Of(Comparison::Output)].into());
         assert_eq!(decode(&old.unrecorded[&1]).unwrap().bytes, b"b");
         assert_eq!(check(false, &["", "1a"], &["", "1a"]).gaps, [Gap::DiscardedOutput].into());
     }

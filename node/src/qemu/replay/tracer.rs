@@ -3,17 +3,19 @@
 
 use crate::qemu::process::device_log::logs_devices;
 use crate::qemu::process::ring::Ring;
+use crate::qemu::replay::actions::{ActionCheck, Mismatch};
 use crate::qemu::replay::output::{Logged, OutputCheck, is_write};
 use crate::qemu::span::QemuSpan;
 use crate::qemu::span::ending::Writes;
 use anyhow::Result;
+use heddle_proto::event::output::Output;
 use heddle_proto::qemu::{RoleSource, SHUTDOWN_CAUSES};
 use heddle_proto::verdict::Side;
 use heddle_proto::{
     Body, CheckpointKind, ClockKind, Divergence, DivergenceKind, Event, Position, QemuEvent, Role,
 };
 use heddle_qemu::command::chardevs_to_register;
-use heddle_qemu::feed::{EventRange, Feed};
+use heddle_qemu::feed::{EventRange, Feed, is_output};
 use heddle_qemu::roles::{ThreadOffsets, is_pinned};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
@@ -32,6 +34,8 @@ pub(crate) struct Tracer<'a> {
     /// The log offset at which QEMU has replayed the whole feed. It is `None` until the last part is added.
     end_offset: Option<u64>,
     marks: ThreadOffsets,
+    /// The start of the span.
+    from: Position,
     /// The end of the span.
     pub(super) to: Position,
     /// Whether the tap observed each event's thread during recording. Threads that were only inferred from the
@@ -51,6 +55,7 @@ pub(crate) struct Tracer<'a> {
     stolen_warp: Option<u64>,
     pub(super) checkpoints: BTreeMap<String, BTreeMap<String, u64>>,
     pub(super) output: OutputCheck,
+    pub(super) actions: ActionCheck,
     /// The number of the recording's records of output that the replay has passed. They are not part of the feed.
     pub(super) output_records: u64,
     /// See [`QemuSpan::own_writes`].
@@ -72,12 +77,16 @@ impl Part<'_> {
         &self.events[(range.event - self.first_event) as usize]
     }
 
-    /// Returns the record of output that follows an event.
+    fn events_after(&self, range: &EventRange) -> &[Event] {
+        &self.events[(range.event - self.first_event) as usize + 1..]
+    }
+
+    /// Returns the record with the bytes of the write that an event logs.
     fn record_after(&self, range: &EventRange) -> Option<&Vec<u8>> {
-        match &self.events.get((range.event - self.first_event) as usize + 1)?.body {
-            Body::Qemu(QemuEvent::Raw { data }) => Some(data),
-            _ => None,
-        }
+        let Body::Qemu(QemuEvent::Raw { data }) = &self.events_after(range).first()?.body else {
+            return None;
+        };
+        matches!(Output::decode(data)?, Output::Write(_)).then_some(data)
     }
 }
 
@@ -91,6 +100,7 @@ impl<'a> Tracer<'a> {
             fed_offset: 0,
             end_offset: None,
             marks: ThreadOffsets::default(),
+            from: span.from,
             to: span.to,
             has_observed_roles: span.spec().is_ok_and(|spec| spec.roles == RoleSource::Tap),
             fed: 0,
@@ -106,6 +116,10 @@ impl<'a> Tracer<'a> {
                     !logs_devices(spec) && !chardevs_to_register(&spec.arguments).is_empty()
                 }),
             ),
+            actions: match &span.own_actions {
+                Some(own) => ActionCheck::against(own),
+                None => ActionCheck::new(span.watched_actions().unwrap_or_default()),
+            },
             output_records: 0,
             own_writes: span.own_writes.clone().unwrap_or_default(),
             has_shut_down: false,
@@ -116,6 +130,8 @@ impl<'a> Tracer<'a> {
     pub(crate) fn add(&mut self, first_event: u64, events: Cow<'a, [Event]>, feed: Feed) {
         self.first_offset.get_or_insert(feed.offset());
         self.fed_offset = feed.next_offset();
+        self.actions.add_events(&events);
+        self.output_records += count_output(&events);
         let ranges = feed.into_event_ranges();
         self.fed += ranges.len() as u64;
         if !ranges.is_empty() {
@@ -208,7 +224,7 @@ impl<'a> Tracer<'a> {
                 }
             }
             let record = part.record_after(range);
-            self.output_records += u64::from(record.is_some());
+            self.output_records += count_output(part.events_after(range));
             let logged = is_write(event).then(|| Logged {
                 position: Position { icount: event.icount, event: range.event },
                 role: event.role,
@@ -244,8 +260,40 @@ impl<'a> Tracer<'a> {
                 self.marks.push(from, thread);
             }
         }
-        self.output.add_reports(reports);
+        for report in reports {
+            match Output::decode(&report.record) {
+                Some(Output::Watched(watched)) => self.actions.set_observed(watched),
+                Some(Output::Action(_)) => self.actions.add_found(report.icount, report.record),
+                _ => self.output.add_reports([report]),
+            }
+        }
         Ok(())
+    }
+
+    /// Returns the divergence for an action. Its event is the first one at its icount or later.
+    pub(super) fn action_divergence(&self, mismatch: Mismatch) -> Box<Divergence> {
+        let Mismatch { icount, expected, found, .. } = mismatch;
+        let first = self.parts.front().map_or(self.from.event, |part| part.first_event);
+        let mut position = Position { icount, event: first };
+        let mut last_good = self.from;
+        for part in &self.parts {
+            let earlier = part.events.iter().take_while(|event| event.icount < icount);
+            for (after, event) in (part.first_event + 1..).zip(earlier) {
+                position.event = after;
+                if is_produced_by_guest(event, self.has_observed_roles) {
+                    last_good = Position { icount: event.icount, event: after };
+                }
+            }
+        }
+        Box::new(Divergence {
+            kind: DivergenceKind::Output,
+            position,
+            expected,
+            found,
+            last_good,
+            pc: 0,
+            hart: None,
+        })
     }
 
     /// Counts the events before `icount` as handled. This serves a QEMU without the tap.
@@ -290,6 +338,11 @@ impl<'a> Tracer<'a> {
             self.slot = 0;
         }
     }
+}
+
+/// Counts the records of output at the start of `events`.
+fn count_output(events: &[Event]) -> u64 {
+    events.iter().take_while(|event| is_output(event)).count() as u64
 }
 
 /// Returns whether QEMU gets past `event` only if the guest causes it at its recorded icount. Checkpoints,

@@ -16,7 +16,7 @@ use crate::qemu::span::ending::{Cause, Produced};
 use crate::qemu::span::launch::RunningReplay;
 use crate::qemu::span::{DIFFERENCES_SHOWN, QemuSpan};
 use anyhow::{Context, Result, anyhow, bail};
-use heddle_proto::verdict::{CRASH, Proof, Side};
+use heddle_proto::verdict::{CRASH, Comparison, Proof, Side};
 use heddle_proto::{Divergence, DivergenceKind, Hash, Outcome, Position, Verdict};
 use heddle_qemu::adaptation::Unadaptable;
 use heddle_qemu::capabilities::Quirk;
@@ -65,7 +65,7 @@ pub(super) fn judge(
     gaps.extend(
         (build.capabilities().has(Quirk::LazyFloatFlags) || is_riscv(build)).then_some(Gap::FloatFlags),
     );
-    gaps.extend((!build.is_tapped).then_some(Gap::Output));
+    gaps.extend((!build.is_tapped).then_some(Gap::Of(Comparison::Output)));
     gaps.extend((!build.is_tapped || !tracer.has_observed_roles).then_some(Gap::Roles));
     let mut judge = Judge {
         span,
@@ -92,10 +92,23 @@ pub(super) fn judge(
         (_, Some(output)) => Some(output),
         (at_end, None) => at_end?,
     };
+    let divergence = judge.compare_actions(divergence.as_deref()).or(divergence);
     judge.into_verdict(divergence)
 }
 
 impl Judge<'_, '_> {
+    /// Returns the divergence at the first wrong action of a device, unless the `other` divergence comes before it.
+    fn compare_actions(&self, other: Option<&Divergence>) -> Difference {
+        let mismatch = self.tracer.actions.mismatch()?;
+        let (limit, includes_limit) = match other {
+            Some(other) => (other.position.icount.min(other.found.icount), mismatch.has_wrong_data),
+            // A log that was cut off may end between an action and its cause.
+            None => (self.span.to.icount, self.span.has_exact_end()),
+        };
+        let is_first = mismatch.icount < limit || (mismatch.icount == limit && includes_limit);
+        is_first.then(|| self.tracer.action_divergence(mismatch))
+    }
+
     fn compare_end(&mut self, end: End) -> Result<Difference> {
         match end {
             End::Diverged(divergence) => Ok(Some(divergence)),
@@ -182,6 +195,8 @@ impl Judge<'_, '_> {
         }
         qmp.command("stop", json!({}))?;
         let icount = qmp.icount()?;
+        self.tracer.take_marks(&mut process.ring)?;
+        self.tracer.actions.close();
         if icount != span.to.icount {
             let found = Side { what: "parked".into(), role: None, icount };
             return Ok(Some(self.tracer.divergence(DivergenceKind::WrongIcount, found, 0)));
@@ -368,8 +383,12 @@ impl Judge<'_, '_> {
         if !gaps.contains(&Gap::Roles) && !started.process.ring.enforces_roles()? {
             verdict.set_roles_only_checked();
         }
+        gaps.extend(tracer.actions.gaps(&gaps::possible_actions(span)).map(Gap::Of));
+        gaps.extend(&tracer.output.gaps);
+        // A divergence may get accepted, and must not hide that a comparison was impossible.
+        gaps.retain(|gap| verdict.is_match() || matches!(gap, Gap::Of(_)));
+        gaps.iter().for_each(|gap| verdict.add_not_compared(gap.name()));
         if verdict.is_match() {
-            gaps.union(&tracer.output.gaps).for_each(|gap| verdict.add_not_compared(gap.name()));
             if !unshared_fields.is_empty() {
                 verdict.add_not_compared(&format!(
                     "saved fields that only one build has ({})",
@@ -382,10 +401,13 @@ impl Judge<'_, '_> {
                 verdict.add_not_compared(&format!("fields that differ from power-on ({})", list(paths)));
             }
         }
-        Ok((
-            verdict,
-            Produced { writes: tracer.output.unrecorded, state: tracer.output.final_state, exit_code },
-        ))
+        let produced = Produced {
+            writes: tracer.output.unrecorded,
+            actions: tracer.actions.unrecorded,
+            state: tracer.output.final_state,
+            exit_code,
+        };
+        Ok((verdict, produced))
     }
 }
 

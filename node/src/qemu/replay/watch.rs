@@ -45,7 +45,7 @@ pub(crate) enum End {
     Stuck(u64),
     /// QEMU has exited, or has closed its log in order to exit.
     Exited,
-    /// QEMU is still running, but handled an event on the wrong thread, or its guest wrote a wrong byte.
+    /// QEMU is still running, but handled an event on the wrong thread, or its guest has produced wrong output.
     Diverged(Box<Divergence>),
 }
 
@@ -108,6 +108,12 @@ impl Watch {
         // A span runs on after a wrong byte, so that its console is complete, but a growing log may never end.
         if self.started_at.is_none() && tracer.output.has_wrong_line() {
             return Ok(tracer.output.divergence().map(End::Diverged));
+        }
+        if self.started_at.is_none()
+            && tracer.actions.has_wrong_action()
+            && let Some(mismatch) = tracer.actions.mismatch()
+        {
+            return Ok(Some(End::Diverged(tracer.action_divergence(mismatch))));
         }
         if self.stall.note_offset(offset)
             || tracer.is_waiting(offset)

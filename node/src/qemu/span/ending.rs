@@ -1,5 +1,6 @@
 //! Reads from the last events of a log how its guest ended, and extends a span through that ending.
 
+use super::actions::Actions;
 use super::{QemuSpan, read_events};
 use crate::files::blocks::BlockCache;
 use crate::qemu::snapshot::read_root;
@@ -10,7 +11,7 @@ use heddle_proto::event::output::Output;
 use heddle_proto::qemu::{QemuSpec, RoleSource};
 use heddle_proto::{Body, Event, Manifest, Position, QemuEvent, Role, v1};
 use heddle_qemu::capabilities::Quirk;
-use heddle_qemu::feed::{Feed, is_closing, is_output};
+use heddle_qemu::feed::{Feed, is_action, is_closing, is_output};
 use heddle_qemu::semihosting::{self, HostCall};
 use std::collections::BTreeMap;
 
@@ -50,9 +51,10 @@ pub(crate) enum Cause {
 /// Encoded [`Output::Write`] records, by the index of the event that logs the write.
 pub(crate) type Writes = BTreeMap<u64, Vec<u8>>;
 
-/// What a replaying guest produced, apart from the writes that its recording holds.
+/// What a replaying guest produced, apart from the writes and actions that its recording holds.
 pub(crate) struct Produced {
     pub(crate) writes: Writes,
+    pub(crate) actions: Actions,
     pub(crate) state: Option<String>,
     pub(crate) exit_code: Option<u16>,
 }
@@ -85,9 +87,10 @@ impl Ending {
             }
         }
         // A final exception may also be a semihosting request whose answer never came. The tap logs QEMU's message about a
-        // lockup as if the guest had printed it.
+        // lockup as if the guest had printed it, and looks at the timers once more when QEMU exits.
         let is_message = |event: &&Event| {
-            closed_by.is_some() && matches!(HostCall::from_event(&event.body), Some(HostCall::Print(_)))
+            closed_by.is_some()
+                && (is_action(event) || matches!(HostCall::from_event(&event.body), Some(HostCall::Print(_))))
         };
         let messages = tail.iter().rev().take_while(is_message).count();
         let is_final =
@@ -135,6 +138,11 @@ impl QemuSpan {
         self.ending.as_ref().is_some_and(|ending| ending.state.is_some()) || self.events.iter().any(is_output)
     }
 
+    /// Returns whether the recording stopped exactly where the span ends, so that it has all actions at the last icount.
+    pub(crate) fn has_exact_end(&self) -> bool {
+        self.digest.is_some() || self.included_ending().is_some_and(Ending::is_abrupt)
+    }
+
     /// Returns the span's last icount if the recording dropped the waiting packets there, as all did before 0.8.0. QEMU first offers
     /// them to the network card, so a replay must do the same to reach that state.
     pub(crate) fn drops_packets_at(&self) -> Option<u64> {
@@ -166,8 +174,12 @@ impl QemuSpan {
         self.includes_ending = true;
     }
 
-    /// Makes a replay expect what the recording's own emulator has produced for this span.
-    pub(crate) fn expect(&mut self, own: Produced) {
+    /// Makes a replay expect the actions of the recording's own emulator, and with `lacks_output` all else that it has produced.
+    pub(crate) fn expect(&mut self, own: Produced, lacks_output: bool) {
+        self.own_actions = Some(own.actions.into());
+        if !lacks_output {
+            return;
+        }
         self.own_writes = Some(own.writes.into());
         if let Some(ending) = &mut self.ending {
             ending.state = own.state;

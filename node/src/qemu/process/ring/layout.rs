@@ -8,7 +8,8 @@
 //! ```
 //!
 //! Thread 0 is the vCPU (TCG) thread, 1 is the main thread, and 2 is any other thread. In a replay, the mark ring also
-//! carries the records of the guest's output, as [`REPORT_BYTES`] entries and one [`REPORT_END`].
+//! carries the records of the guest's output, as [`REPORT_BYTES`] entries and one [`REPORT_END`]. A [`REPORT_ICOUNT`]
+//! precedes the record of a device's action.
 //!
 //! The tap in `node/tap` includes this module too, so it uses only `core`.
 
@@ -28,6 +29,8 @@ pub const PROGRAM_BYTES: usize = 1024;
 pub const REPORT_BYTES: u8 = 0x80;
 /// In place of a thread, this ends a record, which was made at the entry's offset.
 pub const REPORT_END: u8 = 0x7f;
+/// In place of a thread, this says that the entry's offset is the icount of the next record.
+pub const REPORT_ICOUNT: u8 = 0x7e;
 /// The pin of a byte that any thread may handle.
 pub const UNPINNED: u8 = 0;
 /// The pin of a checkpoint of the vCPU thread.
