@@ -5,6 +5,7 @@ use super::setup::{Emulator, Setup};
 use crate::soak::driver::{MATCH, describe, finish, succeed};
 use crate::soak::variant::Snapshots;
 use anyhow::{Context, Result, ensure};
+use heddle_proto::verdict::Comparison;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use std::path::Path;
@@ -159,6 +160,9 @@ impl<'a> Trial<'a> {
         let is_plain = reason.is_empty() || reason.starts_with("not compared") || is_fallback;
         let is_match = report["conclusion"] == MATCH && is_plain && !reason.contains("roles");
         ensure!(is_match, "{}: {reason} {}", report["conclusion"], report["divergence"]);
+        let is_listed =
+            |item| report["not_compared"].as_array().is_some_and(|items| items.contains(&json!(item)));
+        ensure!(!Comparison::ALL.map(Comparison::item).into_iter().any(is_listed), "{reason}");
         ensure!(report["digest"].is_string(), "no final state was compared: {reason}");
         counts.fallbacks += u64::from(is_fallback);
         Ok(())
