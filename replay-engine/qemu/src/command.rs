@@ -553,6 +553,7 @@ impl<'a> Planner<'a> {
         self.find_writable_images()?;
         self.keep_writable();
         self.remove_layers_of_synchronous_devices();
+        self.pass_discards();
         let has = |plan: &Plan, option: &str| plan.arguments.iter().any(|argument| argument == option);
         if !self.has_net && !has(&self.plan, "-nodefaults") {
             self.default_network()?;

@@ -124,14 +124,7 @@ impl Site {
         let path = self.path(image);
         let disks = vec![Disk { path: path.clone(), format: None }];
         let start_snapshot = start_snapshot.map(String::from);
-        let image = WritableImage {
-            disk: 0,
-            path,
-            format: None,
-            uses_locks: true,
-            has_discards: false,
-            start_snapshot,
-        };
+        let image = WritableImage { disk: 0, path, format: None, uses_locks: true, start_snapshot };
         let mut plan = Plan { disks, writable_images: vec![image], ..Plan::default() };
         let write_back = WriteBack::lock(&mut plan).unwrap();
         let failures =

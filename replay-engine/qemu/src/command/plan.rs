@@ -7,9 +7,6 @@ pub use live_disks::LiveDisks;
 use super::{Channel, Lifecycle, StdinUse};
 use std::path::PathBuf;
 
-/// The suffix of a `-drive` that makes QEMU carry out the guest's discards.
-const WITH_DISCARDS: &str = ",discard=unmap";
-
 /// A disk image named on the command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Disk {
@@ -39,8 +36,6 @@ pub struct WritableImage {
     pub format: Option<String>,
     /// Whether QEMU would lock the image.
     pub uses_locks: bool,
-    /// Whether QEMU would carry out the guest's discards.
-    pub has_discards: bool,
     /// The internal snapshot to which `-loadvm` would revert the image.
     pub start_snapshot: Option<String>,
 }
@@ -128,21 +123,14 @@ impl Plan {
         arguments
     }
 
-    /// Prepares the command line for a run whose writes will be copied to [`Plan::writable_images`]. QEMU then carries
-    /// out discards as the user asked, and leaves the images' locks to the caller.
+    /// Prepares the command line for a run whose writes will be copied to [`Plan::writable_images`]. QEMU then leaves
+    /// the images' locks to the caller.
     pub fn prepare_write_back(&mut self) {
         for image in &self.writable_images {
-            let Some(Drives { overlay, layer }) = find_drives(&self.arguments, image.disk) else { continue };
-            match layer {
-                Some(layer) if image.has_discards => {
-                    self.arguments[overlay].push_str(WITH_DISCARDS);
-                    self.arguments[layer].push_str(WITH_DISCARDS);
-                }
-                Some(_) => {}
-                // A guest cannot flush a synchronous device, and cannot see its cache mode. Without a cache, its writes
-                // survive a crash.
-                None => _ = self.live_disks.uncached.insert(image.disk),
-            }
+            let Some(Drives { layer, .. }) = find_drives(&self.arguments, image.disk) else { continue };
+            // A guest cannot flush a synchronous device, and cannot see its cache mode. Without a cache, its writes
+            // survive a crash.
+            self.live_disks.uncached.extend(layer.is_none().then_some(image.disk));
             self.live_disks.unlocked.insert(image.disk);
         }
     }

@@ -92,11 +92,11 @@ fn empty_drive_keeps_its_slot() {
 }
 
 #[test]
-fn write_back_records_discards_but_not_locks() {
+fn records_discards_but_not_locks() {
     let mut plan =
         stand_in("-drive file=a,discard=unmap -drive file=b,snapshot=on,file.locking=off -hdc c").unwrap();
     let count = |arguments: &[String], text: &str| arguments.join(" ").matches(text).count();
-    assert_eq!((count(&plan.arguments, "discard"), count(&plan.live_arguments(), "locking=off")), (0, 1));
+    assert_eq!((count(&plan.arguments, "discard"), count(&plan.live_arguments(), "locking=off")), (2, 1));
     plan.prepare_write_back();
     assert_eq!((count(&plan.arguments, "discard"), count(&plan.arguments, "locking")), (2, 0));
     assert_eq!(

@@ -92,7 +92,6 @@ impl Planner<'_> {
                 path: disk.path.clone(),
                 format: disk.format.clone(),
                 uses_locks: settings.uses_locks,
-                has_discards: settings.has_discards,
                 start_snapshot: match &plan.start_state {
                     Some(StateSource::Snapshot(name)) => Some(name.clone()),
                     _ => None,
@@ -100,6 +99,20 @@ impl Planner<'_> {
             });
         }
         Ok(())
+    }
+
+    /// Makes QEMU carry out the discards of each drive that has asked for that, so that a replay can compare them.
+    pub(in crate::command) fn pass_discards(&mut self) {
+        let plan = &mut self.plan;
+        for image in plan.writable_images.iter().chain(&plan.snapshot_images) {
+            if self.write_settings[image.disk].has_discards
+                && self.target.mode != PlanMode::ExistingLog
+                && let Some(Drives { overlay, layer: Some(layer) }) = find_drives(&plan.arguments, image.disk)
+            {
+                plan.arguments[overlay].push_str(",discard=unmap");
+                plan.arguments[layer].push_str(",discard=unmap");
+            }
+        }
     }
 }
 
