@@ -68,18 +68,14 @@ unsafe extern "C" fn machine_done(_: *mut Notifier, _: Opaque) {
 /// Reports that the guest hands `data` to `device`. `offset` and `bytes` are the range of a disk request. The caller holds
 /// QEMU's main lock.
 pub unsafe fn report_transfer(kind: Kind, device: &CStr, offset: u64, bytes: u64, data: &[u8]) {
-    let Some(qemu) = Actions::get().filter(|_| is_logging()) else { return };
+    let Some(qemu) = Actions::get() else { return };
     let kept = data.len().min(if kind == Kind::DiskWrite { SECTOR_BYTES } else { MESSAGE_BYTES });
     let name = &device.to_bytes()[..device.count_bytes().min(u8::MAX.into())];
     let numbers = [offset, bytes, hash(data)].map(u64::to_be_bytes);
-    // SAFETY: a device may read the icount. QEMU 11 fires some timers without the replay lock, but only between two runs.
+    // SAFETY: the guest does not run while the caller holds the lock, unless this is its thread.
     unsafe {
-        if is_recording() && (qemu.replay_mutex_locked)() {
-            end_request();
-            (qemu.replay_save_instructions)();
-        }
-        report(kind, icount(qemu), &[numbers.as_flattened(), &[name.len() as u8], name, &data[..kept]]);
-    }
+        report(kind, icount(qemu), &[numbers.as_flattened(), &[name.len() as u8], name, &data[..kept]])
+    };
 }
 
 /// Returns whether the guest has started, and QEMU is not shutting down.
@@ -89,12 +85,18 @@ fn is_logging() -> bool {
     !LOG.load(Ordering::Relaxed).is_null() && has_events()
 }
 
-/// Reports a record. In a recording, its icount follows from the log.
-fn report(kind: Kind, icount: u64, parts: &[&[u8]]) {
+/// Reports an action that has happened `at` an icount. A recording instead logs the instructions up to now. No other thread may
+/// be using the log or running the guest.
+unsafe fn report(kind: Kind, at: u64, parts: &[&[u8]]) {
+    let Some(qemu) = Actions::get().filter(|_| is_logging()) else { return };
     if is_recording() {
         end_request();
+        // SAFETY: the caller guarantees this.
+        unsafe { (qemu.replay_advance_current_icount)(icount(qemu)) };
+        // The instruction count may look like the exception of a semihosting request.
+        end_request();
     } else {
-        push_mark(icount << 8 | u64::from(REPORT_ICOUNT));
+        push_mark(at << 8 | u64::from(REPORT_ICOUNT));
     }
     output::report(kind as u8, parts);
 }

@@ -107,8 +107,9 @@ functions! {
     /// What the reports of all devices' actions need.
     Actions {
         replay_mutex_locked() -> bool;
+        bql_locked or qemu_mutex_iothread_locked() -> bool;
         replay_events_enabled() -> bool;
-        replay_save_instructions();
+        replay_advance_current_icount(u64);
         qemu_get_cpu(c_int) -> Opaque;
         icount_update(Opaque);
         iov_size(*const IoVec, c_uint) -> usize;
@@ -263,7 +264,7 @@ pub const EXIT_YIELD: c_int = 0x10004;
 
 /// `CPU_DUMP_FPU | CPU_DUMP_VPU`.
 pub const DUMP_ALL_REGISTERS: c_int = 0xa_0000;
-/// The number of words of a `CPUState` among which `env_ptr` lies, if this QEMU has that field.
+/// The number of words of a `CPUState` among which `work_mutex` lies, and `env_ptr` if this QEMU has that field.
 pub const CPU_STATE_WORDS: usize = 128;
 /// The number of words of a `CPUClass` among which `gdb_read_register` lies.
 pub const CPU_CLASS_WORDS: usize = 40;
@@ -302,9 +303,19 @@ pub struct Timer {
 
 /// The variable with the main loop's list of timers for each clock.
 pub const MAIN_TIMER_LISTS: &CStr = c"main_loop_tlg";
-/// The offset of the lock in a `QEMUTimerList`, and the number of words among which the pointer to its first timer lies.
+/// The offset of the lock in a `QEMUTimerList`, and the number of words among which its first timer and its callback lie.
 pub const LIST_LOCK: usize = 8;
-pub const LIST_WORDS: usize = 12;
+pub const LIST_WORDS: usize = 13;
+/// `QEMUTimerListNotifyCB`, which QEMU calls when a timer has become the first of its list.
+pub type Notify = unsafe extern "C" fn(Opaque, c_int);
+
+/// The start of glibc's `pthread_mutex_t`, and so of `QemuMutex`.
+#[repr(C)]
+pub struct Mutex {
+    _state: [c_int; 2],
+    /// The id of the thread that holds it, or 0.
+    pub owner: AtomicI32,
+}
 
 /// `QEMU_CLOCK_REALTIME`, `QEMU_CLOCK_VIRTUAL` and `QEMU_CLOCK_HOST`.
 pub const REAL_CLOCK: c_int = 0;

@@ -40,20 +40,20 @@ impl Recording {
             own_span.include_ending()
         }
         let control = control.for_side_replay();
-        let package = candidate.name.clone();
+        let candidate = candidate.clone();
         let replay = move || {
             // The recording's build may be found in the candidate's own files, which cannot vouch for themselves.
-            ensure!(
-                !build.runs_package(&package),
-                "the recording's build is installed only as the candidate"
-            );
+            ensure!(!build.may_be(&candidate), "the recording's build is installed only as the candidate");
             replay_and_keep(&own_span, &build, &control).map(|(replayed, own, _)| (replayed.result, own))
         };
         match tokio::task::spawn_blocking(replay).await? {
             Ok((TaskResult::Replay(verdict), mut own)) if verdict.is_match() => {
                 // Another release puts other tables into RAM, which must not fail a recording that has always matched on it.
                 own.state.iter_mut().filter(|_| is_other_release).for_each(String::clear);
-                span.expect(own, lacks_output);
+                span.own_actions = Some(std::mem::take(&mut own.actions).into());
+                if lacks_output {
+                    span.expect(own);
+                }
                 Ok(())
             }
             Err(error) if super::substitute::is_transient(&error) => Err(error),

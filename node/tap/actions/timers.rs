@@ -4,11 +4,16 @@
 //! waits, and the guest may reprogram it meanwhile.
 //!
 //! A timer of the guest's clock normally fires at the first instruction after its deadline, and needs no record. The tap
-//! reports one that is *overdue*: still set although the clock has passed its deadline by a whole instruction. In a
-//! recording, that happens when an idle period lasts longer than it had to. A replay that finds other overdue timers has
-//! diverged. A deadline that neither run reaches has no effect on the guest, and is not reported.
+//! reports the two exceptions, and a replay that finds others than its recording has diverged:
 //!
-//! A timer of the host's clock, such as that of an RTC, is always overdue when it fires, so the tap reports each that does.
+//! - The timer is *overdue*: still set although the clock has passed its deadline by a whole instruction. In a recording,
+//!   that happens when an idle period lasts longer than it had to.
+//! - The timer is already due when it is set. It counts as due at that moment.
+//!
+//! A deadline that neither run reaches has no effect on the guest, and is not reported.
+//!
+//! The host's clock, which an RTC follows, has no fixed relation to instructions. The tap reports each of its timers that
+//! fires, and each that the guest sets to be the next.
 //!
 //! QEMU locks a list of timers before each change, through a function that can be replaced. The tap looks at the list
 //! then, and so sees every state that the list has. Further looks change nothing about what it reports.
@@ -16,16 +21,18 @@
 mod devices;
 mod layout;
 
-use super::{CLOCK, Kind, icount, is_logging, report};
+use super::{CLOCK, Kind, icount, report};
 use crate::exported::{closest_to_running, symbol};
 use crate::internals::{
-    Actions, CLOCK_BIAS, CLOCKS, EXTERNAL, GUEST_CLOCK, HOST_CLOCK, LIST_LOCK, Lock, MAIN_TIMER_LISTS,
-    MUTEX_HOOK, Opaque, SHIFT_MAX, Timer, Timers,
+    Actions, CLOCK_BIAS, CLOCKS, CPU_STATE_WORDS, EXTERNAL, GUEST_CLOCK, HOST_CLOCK, LIST_LOCK, Lock,
+    MAIN_TIMER_LISTS, MUTEX_HOOK, Mutex, Notify, Opaque, SHIFT_MAX, Timer, Timers,
 };
-use crate::is_recording;
 use crate::runtime::{ReplayLocked, SetOnce};
-use core::ffi::{c_char, c_int, c_void};
+use crate::{SYS_GETTID, VCPU, is_recording, syscall, thread};
+use core::ffi::{c_char, c_int, c_long, c_void};
 use core::iter::successors;
+use core::mem::{replace, transmute};
+use core::ops::Range;
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicPtr, Ordering};
 use devices::Devices;
@@ -40,9 +47,12 @@ const TIMERS_MAX: usize = 32;
 
 struct Qemu {
     take: Lock,
+    notify: Notify,
     /// The addresses of the main loop's lists for the two clocks.
     guest_list: usize,
     host_list: usize,
+    /// The addresses among which the lock of the first CPU's queue of work lies.
+    first_cpu: Range<usize>,
     layout: Layout,
 }
 
@@ -54,7 +64,7 @@ struct Moment {
 }
 
 /// A timer and the deadline for which it was set.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 struct Setting {
     timer: *const Timer,
     owner: Opaque,
@@ -71,7 +81,7 @@ struct Due {
 }
 
 struct State {
-    /// The clocks and the timers need not agree while the guest is stopped, because QEMU may be loading a snapshot.
+    /// The guest's clock and its timers need not agree while the guest is stopped, because QEMU may be loading a snapshot.
     is_running: bool,
     last_look: Moment,
     due: [Option<Due>; TIMERS_MAX],
@@ -89,26 +99,32 @@ static STATE: ReplayLocked<State> = ReplayLocked::new(State {
     devices: Devices::UNKNOWN,
 });
 
-/// Installs the hook. Returns `None` if this QEMU lacks a symbol, or its lists differ from what the tap expects.
+/// Installs the hooks. Returns `None` if this QEMU lacks a symbol, or its lists differ from what the tap expects.
 pub(super) unsafe fn watch() -> Option<()> {
     // SAFETY: these are the variables' types, and the caller is QEMU's main thread.
     unsafe {
         let hook: &AtomicPtr<c_void> = symbol(MUTEX_HOOK)?;
-        let lists: &[Opaque; CLOCKS as usize] = symbol(MAIN_TIMER_LISTS)?;
-        let take = core::mem::transmute::<Opaque, Lock>(hook.load(Ordering::Relaxed));
+        let lists: &[usize; CLOCKS as usize] = symbol(MAIN_TIMER_LISTS)?;
+        let take = transmute::<Opaque, Lock>(hook.load(Ordering::Relaxed));
         let layout = Layout::probe(hook, take)?;
         if now()?.ns != (Timers::get()?.icount_get)() {
             return None;
         }
+        let host_list = lists[HOST_CLOCK as usize];
+        let notify = (host_list + layout.notify_offset) as *mut Notify;
+        let cpu = (Actions::get()?.qemu_get_cpu)(0).addr();
         QEMU.set(Qemu {
             take,
-            guest_list: lists[GUEST_CLOCK as usize] as usize,
-            host_list: lists[HOST_CLOCK as usize] as usize,
+            notify: *notify,
+            guest_list: lists[GUEST_CLOCK as usize],
+            host_list,
+            first_cpu: cpu..cpu + CPU_STATE_WORDS * size_of::<Opaque>(),
             layout,
         })?;
         closest_to_running(on_state_change)?;
         // This runs before the handler with which QEMU closes its log.
-        __cxa_atexit(look_at_both, null_mut(), null_mut());
+        __cxa_atexit(look_once_more, null_mut(), null_mut());
+        *notify = on_new_host_deadline;
         hook.store(lock as Opaque, Ordering::Release);
     }
     Some(())
@@ -117,39 +133,62 @@ pub(super) unsafe fn watch() -> Option<()> {
 /// Takes any of QEMU's mutexes.
 unsafe extern "C" fn lock(mutex: Opaque, file: *const c_char, line: c_int) {
     let Some(qemu) = QEMU.get() else { return };
-    // SAFETY: the arguments are QEMU's own, and each look is at the list whose lock has just been taken.
+    // SAFETY: the arguments are QEMU's own, and each look is at a list whose lock this thread holds.
     unsafe {
         (qemu.take)(mutex, file, line);
         if mutex.addr() == qemu.guest_list + LIST_LOCK {
-            with_state(|state| state.look_at_guest_clock(qemu));
+            with_running_guest(|state| state.look_at_guest_clock(qemu));
         } else if mutex.addr() == qemu.host_list + LIST_LOCK {
             with_state(|state| state.look_at_host_clock(qemu, qemu.layout.firing_lines.contains(&line)));
+        } else if qemu.first_cpu.contains(&mutex.addr()) && qemu.is_changing_guest_list() {
+            // QEMU 11 hands a timer that is already due to the first CPU, instead of adding it to the list.
+            with_running_guest(|state| state.report(Kind::GuestTimer, None, state.last_look));
         }
     }
 }
 
-/// Calls `look` if the guest is running and the caller holds the replay lock, so that the guest's time stands still.
-fn with_state(look: impl FnOnce(&mut State)) {
-    // SAFETY: the replay lock guards the state, and no look takes a lock that leads here.
+unsafe extern "C" fn on_new_host_deadline(argument: Opaque, clock: c_int) {
+    let Some(qemu) = QEMU.get() else { return };
+    // SAFETY: the arguments are QEMU's own, and the main thread changes no list while the vCPU thread has a lock.
     unsafe {
-        if Actions::get().is_some_and(|qemu| (qemu.replay_mutex_locked)()) && (*STATE.get()).is_running {
+        if thread() == VCPU {
+            with_running_guest(|state| {
+                qemu.settings(qemu.host_list).take(1).for_each(|first| state.report_host_timer(&first));
+            });
+        }
+        (qemu.notify)(argument, clock);
+    }
+}
+
+/// Calls `look` if the caller keeps the other thread from logging and from running the guest.
+fn with_state(look: impl FnOnce(&mut State)) {
+    let Some(qemu) = Actions::get() else { return };
+    // SAFETY: the main thread gets here only with both locks, and no look takes a lock that leads here.
+    unsafe {
+        // QEMU 11 fires some timers with only the main lock.
+        if (qemu.replay_mutex_locked)() || ((qemu.bql_locked)() && thread() == VCPU) {
             look(&mut *STATE.get());
         }
     }
 }
 
-/// Reports what has happened since the latest change of the lists, because a span may end here.
-extern "C" fn look_at_both(_: Opaque) {
-    let Some(qemu) = QEMU.get() else { return };
-    // SAFETY: only the holder of the replay lock changes the lists while the guest runs.
-    with_state(|state| unsafe {
-        state.look_at_guest_clock(qemu);
-        state.look_at_host_clock(qemu, false);
+fn with_running_guest(look: impl FnOnce(&mut State)) {
+    with_state(|state| {
+        if state.is_running {
+            look(state);
+        }
     });
 }
 
+/// Reports the timers that have become overdue since the list's latest change, because a span may end here.
+extern "C" fn look_once_more(_: Opaque) {
+    let Some(qemu) = QEMU.get() else { return };
+    // SAFETY: the caller has one of QEMU's locks, so the list does not change.
+    with_running_guest(|state| unsafe { state.look_at_guest_clock(qemu) });
+}
+
 extern "C" fn on_state_change(_: Opaque, is_running: bool, _state: c_int) {
-    look_at_both(null_mut());
+    look_once_more(null_mut());
     // SAFETY: the caller holds QEMU's main lock, and the vCPU is paused.
     unsafe {
         let state = &mut *STATE.get();
@@ -164,9 +203,9 @@ extern "C" fn on_state_change(_: Opaque, is_running: bool, _state: c_int) {
     }
 }
 
-/// Returns the guest's time. The caller holds the replay lock.
+/// Returns the guest's time. No other thread may be running the guest.
 unsafe fn now() -> Option<Moment> {
-    // SAFETY: no other thread is running the guest.
+    // SAFETY: the caller guarantees this.
     unsafe {
         let icount = icount(Actions::get()?);
         let bias = CLOCK.get()?.state[CLOCK_BIAS].load(Ordering::Relaxed);
@@ -185,19 +224,23 @@ impl Qemu {
                 .map(|timer| Setting { timer, owner: timer.opaque, deadline_ns: timer.expire_time })
         }
     }
-}
 
-impl Setting {
-    fn is(&self, other: &Setting) -> bool {
-        self.timer == other.timer && self.deadline_ns == other.deadline_ns
+    /// Returns whether the calling thread holds the lock of the guest clock's list.
+    fn is_changing_guest_list(&self) -> bool {
+        // SAFETY: the list lives as long as QEMU, and the system call takes no arguments.
+        unsafe {
+            let owner = (*((self.guest_list + LIST_LOCK) as *const Mutex)).owner.load(Ordering::Relaxed);
+            owner != 0 && c_long::from(owner) == syscall(SYS_GETTID)
+        }
     }
 }
 
+// The methods need what `with_state` checks, and the lists must not change during a call.
 impl State {
     unsafe fn look_at_guest_clock(&mut self, qemu: &Qemu) {
-        // SAFETY: the caller holds the replay lock.
+        // SAFETY: the caller guarantees this.
         let Some((now, timers)) = unsafe { now() }.zip(Timers::get()) else { return };
-        let before = core::mem::replace(&mut self.last_look, now);
+        let before = replace(&mut self.last_look, now);
         // SAFETY: the caller keeps the list from changing.
         let mut settings = unsafe { qemu.settings(qemu.guest_list) }
             .take_while(|setting| setting.deadline_ns <= now.ns)
@@ -211,41 +254,53 @@ impl State {
         // A shift that adapts may differ between two looks at the same moment.
         let is_adaptive = CLOCK.get().is_some_and(|clock| clock.is_adaptive());
         let margin_ns = if is_adaptive { 1 << SHIFT_MAX } else { instruction_ns };
-        let known = core::mem::replace(&mut self.due, [None; TIMERS_MAX]);
+        let known = replace(&mut self.due, [None; TIMERS_MAX]);
         for (slot, setting) in settings.enumerate() {
-            let found = known.iter().map_while(|due| *due).find(|due| due.setting.is(&setting));
+            let found = known.iter().map_while(|due| *due).find(|due| due.setting == setting);
+            let was_set_when_due = found.is_none() && setting.deadline_ns <= before.ns;
             let mut due = found.unwrap_or_else(|| {
                 let ns = setting.deadline_ns.max(before.ns);
                 let instructions = ns.abs_diff(before.ns).div_ceil(instruction_ns as u64);
                 let icount = now.icount.min(before.icount.saturating_add(instructions));
                 Due { setting, since: Moment { icount, ns }, is_reported: false }
             });
-            if !due.is_reported && now.ns.saturating_sub(due.since.ns) >= margin_ns {
+            if !due.is_reported && (was_set_when_due || now.ns.saturating_sub(due.since.ns) >= margin_ns) {
                 due.is_reported = true;
-                self.report(Kind::GuestTimer, &setting, due.since);
+                if self.is_running {
+                    // SAFETY: the caller guarantees this.
+                    unsafe { self.report(Kind::GuestTimer, Some(&setting), due.since) };
+                }
             }
             self.due[slot] = Some(due);
         }
     }
 
+    /// These timers also fire while the guest is stopped.
     unsafe fn look_at_host_clock(&mut self, qemu: &Qemu, may_fire: bool) {
-        // SAFETY: the caller keeps the list from changing, and holds the replay lock.
+        // SAFETY: the caller guarantees this.
         unsafe {
             let first = qemu.settings(qemu.host_list).next();
-            let before = core::mem::replace(&mut self.firing, first.filter(|_| may_fire));
-            if let Some(fired) = before.filter(|before| first.is_none_or(|first| !first.is(before)))
-                && let Some(Moment { icount, .. }) = now()
-            {
-                self.report(Kind::HostTimer, &fired, Moment { icount, ns: fired.deadline_ns });
+            let before = replace(&mut self.firing, first.filter(|_| may_fire));
+            if let Some(fired) = before.filter(|_| first != before) {
+                self.report_host_timer(&fired);
+            }
+        }
+    }
+
+    unsafe fn report_host_timer(&mut self, setting: &Setting) {
+        // SAFETY: the caller guarantees this.
+        unsafe {
+            if let Some(now) = now() {
+                self.report(Kind::HostTimer, Some(setting), Moment { ns: setting.deadline_ns, ..now });
             }
         }
     }
 
     /// Reports a timer. Only a replay names its device, which keeps recordings small.
-    fn report(&mut self, kind: Kind, setting: &Setting, since: Moment) {
-        if self.is_running && is_logging() {
-            let device = if is_recording() { c"" } else { self.devices.find(setting.timer, setting.owner) };
-            report(kind, since.icount, &[&since.ns.to_be_bytes(), device.to_bytes()]);
-        }
+    unsafe fn report(&mut self, kind: Kind, setting: Option<&Setting>, due: Moment) {
+        let named = setting.filter(|_| !is_recording());
+        let device = named.map_or(c"", |setting| self.devices.find(setting.timer, setting.owner));
+        // SAFETY: the caller guarantees this.
+        unsafe { report(kind, due.icount, &[&due.ns.to_be_bytes(), device.to_bytes()]) };
     }
 }

@@ -5,7 +5,7 @@
 //! library. A candidate must be exactly what the user has named, so it goes by the name of its package, `BUILD.HASH`.
 
 use crate::qemu::install::builds::{Package, QemuBuild};
-use crate::qemu::install::{cache, loader};
+use crate::qemu::install::{cache, copies, loader};
 use anyhow::{Context, Result, bail};
 use heddle_proto::Hash;
 use heddle_proto::qemu::package_name;
@@ -81,8 +81,18 @@ impl QemuBuild {
         Ok(QemuBuild { name: package.name.clone(), former_names: vec![], package: Some(package), ..self })
     }
 
+    /// Returns whether this program may run the very files of `candidate`, so that it would repeat that one's bugs. This call
+    /// blocks.
+    pub(crate) fn may_be(&self, candidate: &QemuBuild) -> bool {
+        let files = |build| Package::of(build).ok().map(|package| package.files);
+        // A recorder's copy never changes, whereas an upload may have been made from this program's directory.
+        self.name == candidate.recorded_name()
+            && !copies::contains(&self.program)
+            && (candidate.is_uploaded || files(self) == files(candidate))
+    }
+
     /// Returns whether this program now runs the package `name`. This call blocks.
-    pub(crate) fn runs_package(&self, name: &str) -> bool {
+    pub(super) fn runs_package(&self, name: &str) -> bool {
         Package::of(self).is_ok_and(|package| package.name == name)
     }
 }

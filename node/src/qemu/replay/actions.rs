@@ -35,8 +35,10 @@ pub(super) struct Mismatch {
     pub(super) icount: u64,
     pub(super) expected: Side,
     pub(super) found: Side,
-    /// Whether the replay has sent something wrong, which says more than any other divergence at the same icount.
-    pub(super) has_wrong_data: bool,
+    /// Whether the replay has a wrong or extra action, which says more than any other divergence at the same icount.
+    pub(super) is_in_replay: bool,
+    /// Whether both runs have an action there, so that it is neither missing nor extra.
+    pub(super) has_counterpart: bool,
 }
 
 impl ActionCheck {
@@ -59,10 +61,6 @@ impl ActionCheck {
                 (_, Some(Output::Watched(watched))) => self.recorded = watched,
                 (Body::Qemu(QemuEvent::Raw { data }), Some(Output::Action(_))) => {
                     self.add_expected(Placed { icount: event.icount, record: data.clone() });
-                }
-                // A card that receives has nearly always sent, and a dead one would hide that.
-                (Body::Qemu(QemuEvent::Net { .. }), _) if !Comparison::Packets.is_among(self.recorded) => {
-                    self.used.insert(Comparison::Packets);
                 }
                 _ => {}
             }
@@ -114,6 +112,8 @@ impl ActionCheck {
                 (false, false) => true,
                 // An early timer would be an extra action, even in a recording that has none.
                 (true, false) if *comparison == Comparison::Timers => true,
+                // A dead device is silent too. The log itself shows that a guest has no 9p writes, and only punctual timers.
+                (false, true) if matches!(comparison, Comparison::Packets | Comparison::Disks) => true,
                 _ => self.used.contains(comparison),
             }
         })
@@ -158,7 +158,8 @@ impl Sequence {
             icount,
             expected: describe(expected, found)?,
             found: describe(found, expected)?,
-            has_wrong_data: matches!(found, Some(Action::Transfer(_))),
+            is_in_replay: found.is_some(),
+            has_counterpart: expected.is_some() && found.is_some(),
         })
     }
 }
@@ -269,15 +270,16 @@ mod tests {
         use Comparison::*;
         let gaps = |check: ActionCheck| {
             assert_eq!(describe(&check), "match");
-            Vec::from_iter(check.gaps(&[Packets, Disks, Timers]))
+            Vec::from_iter(check.gaps(&[Packets, Disks, Folders, Timers]))
         };
         let flush = ["3 flush d0 "];
-        assert_eq!(gaps(replay(recording(Watched(0), &[]), ALL, &flush)), [Disks]);
+        assert_eq!(gaps(replay(recording(Watched(0), &[]), ALL, &[])), [Packets, Disks]);
         assert_eq!(gaps(replay(recording(ALL, &flush), Watched(0), &[])), [Disks, Timers]);
-        assert_eq!(gaps(replay(recording(Watched(0), &[]), Watched(0), &[])), [Packets, Disks, Timers]);
-        let mut receiving = recording(Watched(0), &[]);
-        let body = Body::Qemu(QemuEvent::Net { filter: 0, flags: 0, data: vec![1] });
-        receiving.add_events(&[Event { icount: 1, role: Role::Vcpu, body }]);
-        assert_eq!(gaps(replay(receiving, ALL, &[])), [Packets]);
+        assert_eq!(
+            gaps(replay(recording(Watched(0), &[]), Watched(0), &[])),
+            [Packets, Disks, Folders, Timers]
+        );
+        let late = replay(recording(Watched(0), &[]), ALL, &["3 timer apic 7"]);
+        assert_eq!(gaps(late), [Packets, Disks, Timers]);
     }
 }

@@ -101,9 +101,9 @@ impl Judge<'_, '_> {
     fn compare_actions(&self, other: Option<&Divergence>) -> Difference {
         let mismatch = self.tracer.actions.mismatch()?;
         let (limit, includes_limit) = match other {
-            Some(other) => (other.position.icount.min(other.found.icount), mismatch.has_wrong_data),
+            Some(other) => (other.position.icount.min(other.found.icount), mismatch.is_in_replay),
             // A log that was cut off may end between an action and its cause.
-            None => (self.span.to.icount, self.span.has_exact_end()),
+            None => (self.span.to.icount, self.span.has_exact_end() || mismatch.has_counterpart),
         };
         let is_first = mismatch.icount < limit || (mismatch.icount == limit && includes_limit);
         is_first.then(|| self.tracer.action_divergence(mismatch))

@@ -174,12 +174,8 @@ impl QemuSpan {
         self.includes_ending = true;
     }
 
-    /// Makes a replay expect the actions of the recording's own emulator, and with `lacks_output` all else that it has produced.
-    pub(crate) fn expect(&mut self, own: Produced, lacks_output: bool) {
-        self.own_actions = Some(own.actions.into());
-        if !lacks_output {
-            return;
-        }
+    /// Makes a replay expect the writes and the ending that the recording's own emulator has produced for this span.
+    pub(crate) fn expect(&mut self, own: Produced) {
         self.own_writes = Some(own.writes.into());
         if let Some(ending) = &mut self.ending {
             ending.state = own.state;

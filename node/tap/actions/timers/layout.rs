@@ -1,7 +1,9 @@
 //! Learns how QEMU uses a list of timers, by firing a timer on a list of the tap's own.
 
 use crate::exported::find_word;
-use crate::internals::{CLOCKS, LIST_LOCK, LIST_WORDS, Lock, Opaque, REAL_CLOCK, Timer, TimerLists, Timers};
+use crate::internals::{
+    CLOCKS, LIST_LOCK, LIST_WORDS, Lock, Notify, Opaque, REAL_CLOCK, Timer, TimerLists, Timers,
+};
 use crate::runtime::{ReplayLocked, SetOnce};
 use core::ffi::{c_char, c_int, c_void};
 use core::ptr::null_mut;
@@ -9,8 +11,9 @@ use core::sync::atomic::{AtomicPtr, Ordering};
 
 /// The facts about a list that vary between builds.
 pub(super) struct Layout {
-    /// The offset of the pointer to the first timer.
+    /// The offsets of the pointer to the first timer, and of the list's own callback.
     pub(super) head_offset: usize,
+    pub(super) notify_offset: usize,
     /// The source lines at which QEMU locks the list before it fires the first timer, and after each callback.
     pub(super) firing_lines: [c_int; 2],
 }
@@ -28,7 +31,8 @@ impl Layout {
         let lists = TimerLists::get()?;
         // SAFETY: a zeroed timer is valid, and leaves the list when it fires. QEMU logs nothing for the real-time clock.
         unsafe {
-            let list = (qemu.timerlist_new)(REAL_CLOCK, ignore_list, null_mut());
+            let notify: Notify = ignore_list;
+            let list = (qemu.timerlist_new)(REAL_CLOCK, notify, null_mut());
             PROBED.set((take, list.addr() + LIST_LOCK))?;
             let mut group = [list; CLOCKS as usize];
             let group: Opaque = group.as_mut_ptr().cast();
@@ -41,7 +45,11 @@ impl Layout {
             (lists.timerlistgroup_run_timers)(group);
             hook.store(take as Opaque, Ordering::Release);
             let [before, after] = *LINES.get();
-            Some(Layout { head_offset: head?.addr() - list.addr(), firing_lines: [before?, after?] })
+            Some(Layout {
+                head_offset: head?.addr() - list.addr(),
+                notify_offset: find_word(list.cast(), LIST_WORDS, notify as Opaque)?.addr() - list.addr(),
+                firing_lines: [before?, after?],
+            })
         }
     }
 }
