@@ -11,6 +11,7 @@ use heddle_node::qemu::doctor::results::save_results;
 use heddle_node::qemu::doctor::{has_guest, run_checks};
 use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_node::qemu::process::sandbox;
+use heddle_proto::qemu::build_of_package;
 use heddle_qemu::capabilities::SANDBOX;
 use heddle_replay_engine::Build;
 use heddle_replay_engine::machine::Execution;
@@ -47,7 +48,9 @@ pub async fn run(command: Doctor, format: Format) -> Result<u8> {
         output::line(jit.build.clone())?;
         print_check(jit)?;
     }
-    let builds = find_qemu_builds(&command.qemu).await;
+    let mut builds = find_qemu_builds(&command.qemu).await;
+    // A named program is listed a second time, as a candidate.
+    builds.retain(|build| build_of_package(&build.name).is_none());
     if builds.is_empty() {
         if let Some(jit) = jit
             && output::is_machine_readable(format)
