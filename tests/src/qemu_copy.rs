@@ -90,6 +90,12 @@ pub fn with_bug_in_module(
     // Writing through the link would change the original.
     std::fs::remove_file(dir.join(module)).unwrap();
     std::fs::write(dir.join(module), elf).unwrap();
+    // The releases that have a wrapper do not look for modules beside their executable.
+    if program.parent() == Some(prefix) {
+        let script = std::fs::read_to_string(&program).unwrap();
+        let export = format!("export QEMU_MODULE_DIR=\"{}\"\nexec ", dir.display());
+        write_program(&program, script.replacen("exec ", &export, 1).as_bytes());
+    }
     program
 }
 

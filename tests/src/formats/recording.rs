@@ -348,6 +348,7 @@ pub(super) fn job_seeds() -> Vec<Vec<u8>> {
         recording: ID,
         build: "heddle 1".into(),
         against: "heddle 1+flip".into(),
+        waived: Default::default(),
         side_b: vec![],
         snapshots: 0,
         state: JobState::Running,

@@ -3,14 +3,18 @@
 //! A guest takes each result from a *knob*, a byte after the text "KNOBS" in one of its files. It erases the knobs and
 //! executes the same instructions for all their values, so a replay with another value differs in nothing else.
 
+use crate::upgrades::qemu;
 use heddle_node::backend::{Emulators, Recording, TaskContext};
 use heddle_node::control::Control;
 use heddle_node::files::blocks::put_image;
+use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_node::qemu::install::discovery::offered;
+use heddle_proto::event::output::Output;
 use heddle_proto::verdict::TaskResult;
-use heddle_proto::{DivergenceKind, EmulatorSpec, Event, Verdict, v1};
+use heddle_proto::{Divergence, DivergenceKind, EmulatorSpec, Event, RecordingId, Verdict, v1};
 use heddle_qemu::feed::is_output;
-use heddle_tests::{CommandOutput, Processes, copy, is_installed, qemu_path, root, run, skip};
+use heddle_tests::qemu_copy::{Bug, with_bug_in_module};
+use heddle_tests::{CommandOutput, Processes, copy, is_installed, packaged, qemu_path, root, run, skip};
 use std::path::PathBuf;
 use std::process::Command;
 use tempfile::TempDir;
@@ -25,6 +29,16 @@ enum Knob {
     FloatFlags,
     /// This one affects nothing, and so shows that the change of the file itself causes no divergence.
     Unused,
+    Packet,
+    DiskData,
+    Discard,
+    Flush,
+    Flash,
+    Folder,
+    Timer,
+    IdleTimer,
+    Rtc,
+    DueTimer,
 }
 
 struct Guest {
@@ -63,6 +77,17 @@ const CORTEX_M: Guest = Guest {
     knobs: "knobs",
     register: ["R08 00000000 / 00000001", "env.regs[8]"],
 };
+const PC_DEVICES: Guest = Guest {
+    source: include_str!("endings/devices.c"),
+    compiler: "cc -x c -m32 -O1 -fno-inline -ffreestanding -fno-pie -fno-toplevel-reorder -Wl,-n,-Ttext=0x100000",
+    board: "-M pc -m 8 -vga none -icount shift=3 -kernel guest -device loader,file=knobs,addr=0x300000,force-raw=on \
+            -drive if=none,id=d,file=disk,format=raw,discard=unmap -device virtio-blk-pci,drive=d,addr=5 \
+            -drive if=pflash,file=bios,format=raw,readonly=on -drive if=pflash,file=flash,format=raw \
+            -fsdev local,id=f,path=.,security_model=none -device virtio-9p-pci,fsdev=f,mount_tag=share,addr=6 \
+            -netdev user,id=n,restrict=on -device rtl8139,netdev=n,addr=7,romfile= -device virtio-gpu-pci,addr=8 \
+            -device i6300esb,addr=9",
+    ..X86
+};
 
 struct Workspace {
     dir: TempDir,
@@ -72,7 +97,7 @@ struct Workspace {
 impl Workspace {
     async fn new(qemu: Vec<PathBuf>) -> Workspace {
         let dir = TempDir::new().unwrap();
-        std::fs::write(dir.path().join("knobs"), b"KNOBS\0\0\0\0\0\0").unwrap();
+        std::fs::write(dir.path().join("knobs"), [&b"KNOBS"[..], &[0; 16]].concat()).unwrap();
         Workspace { dir, processes: Processes::with_qemu(qemu.len().min(1) as u64, 10_000, qemu).await }
     }
 
@@ -94,7 +119,7 @@ impl Workspace {
             return None;
         }
         let flags = format!(
-            "{flags} -D{ending} -nostdlib -static -Wl,--build-id=none -x assembler-with-cpp - -o guest"
+            "-x assembler-with-cpp {flags} -D{ending} -nostdlib -static -Wl,--build-id=none - -o guest"
         );
         run(Command::new(compiler).current_dir(&self.dir).args(flags.split(' ')), guest.source.as_bytes())
             .expect(0);
@@ -108,11 +133,15 @@ impl Workspace {
             None => format!("record builtin -o json {options} --kernel guest"),
         };
         let id = serde_json::from_value(self.heddle(&line).json()["id"].clone()).unwrap();
+        Some(self.open(id, qemu.into_iter().map(PathBuf::from).collect()).await)
+    }
+
+    async fn open(&self, id: RecordingId, qemu_programs: Vec<PathBuf>) -> Recording {
         let client = &self.processes.client;
-        let emulators = Emulators::Local { qemu_programs: qemu.into_iter().map(PathBuf::from).collect() };
+        let emulators = Emulators::Local { qemu_programs };
         let address = client.file.coordinator.clone();
         let context = TaskContext::new(client.store.clone(), client.coordinator.clone(), address, emulators);
-        Some(Recording::open(&context, id).await.unwrap())
+        Recording::open(&context, id).await.unwrap()
     }
 
     /// Replays a copy of `recording` in which one knob of `file` is 1.
@@ -130,10 +159,14 @@ impl Workspace {
         let row = v1::RecordingRow { manifest: manifest.encode().into(), ..recording.row.clone() };
         let id = copy(store, &row, "changed", &events(recording).await, |event| event).await;
         let changed = Recording::open(&recording.context, id).await.unwrap();
-        match changed.replay(None, Control::default()).await.unwrap().result {
-            TaskResult::Replay(verdict) => verdict,
-            other => panic!("{other:?}"),
-        }
+        replay(&changed, None).await
+    }
+}
+
+async fn replay(recording: &Recording, against: Option<String>) -> Verdict {
+    match recording.replay(against, Control::default()).await.unwrap().result {
+        TaskResult::Replay(verdict) => verdict,
+        other => panic!("{other:?}"),
     }
 }
 
@@ -162,7 +195,8 @@ async fn check_qemu(qemu: impl Fn(&str) -> String, cases: &[(&Guest, &str, &str,
         assert_eq!(same.divergence(), None, "{case}");
         assert_eq!(Vec::from_iter(same.not_compared()), *not_compared, "{case}");
         assert_eq!(same.instructions, recording.row.committed_icount, "{case}");
-        let second_write = events(&recording).await.into_iter().filter(is_output).nth(1).unwrap().icount;
+        let is_write = |event: &Event| matches!(Output::from_event(&event.body), Some(Output::Write(_)));
+        let second_write = events(&recording).await.into_iter().filter(is_write).nth(1).unwrap().icount;
         let has_snapshot = !recording.row.snapshots.is_empty();
         for knob in knobs(guest, ending) {
             let verdict = workspace.replay_with(&recording, guest.knobs, knob).await;
@@ -224,6 +258,46 @@ async fn no_change_matches_on_qemu_10_and_11() {
             (&CORTEX_M, "SEMIHOSTING", "", &[DEVICES]),
         ];
         check_qemu(qemu, &cases).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_change_of_what_devices_do_matches() {
+    let workspace = Workspace::new(vec![]).await;
+    let dir = workspace.dir.path();
+    std::fs::copy(packaged("/usr/share/seabios/bios-256k.bin"), dir.join("bios")).unwrap();
+    std::fs::write(dir.join("disk"), vec![0; 1 << 20]).unwrap();
+    std::fs::write(dir.join("flash"), vec![0; 128 << 10]).unwrap();
+    for release in [7, 11] {
+        let qemu = qemu(release, "x86_64");
+        let Some(recording) = workspace.record(&PC_DEVICES, "NONE", "", qemu.to_str()).await else { return };
+        let same = workspace.replay_with(&recording, "knobs", Knob::Unused).await;
+        assert_eq!((same.divergence(), same.not_compared().next()), (None, None), "QEMU {release}");
+        for (knob, expected, found) in [
+            (Knob::Packet, "60 bytes to network n (from byte 40: 00 00", "to network n (from byte 40: 00 01"),
+            (Knob::DiskData, "write of 512 bytes at offset 0x200 of disk d", "differs after byte 32"),
+            (Knob::Discard, "discard of 65536 bytes at offset 0x20000 of disk d", "at offset 0x30000"),
+            (Knob::Flush, "flush of disk d", "no request to disk d"),
+            (Knob::Flash, "at offset 0x0 of disk pflash1 (from byte 0: 00", "(from byte 0: 01"),
+            (Knob::Folder, "9p request of 200 bytes to folder share", "differs after byte 128"),
+            (Knob::Timer, "no timer that is due", "timer of apic due at"),
+            (Knob::IdleTimer, "timer", "timer of apic due at"),
+            (Knob::Rtc, "ns of host time", "timer of mc146818rtc due at"),
+            (Knob::DueTimer, "no timer that is due", "ns of guest time"),
+        ] {
+            let verdict = workspace.replay_with(&recording, "knobs", knob).await;
+            let at = verdict
+                .divergence()
+                .unwrap_or_else(|| panic!("QEMU {release} matches with another {knob:?}"));
+            let is_named = at.expected.what.contains(expected) && at.found.what.contains(found);
+            assert!(at.kind == DivergenceKind::Output && is_named, "QEMU {release}, {knob:?}: {at}");
+        }
+        let bug = Bug::Crashes("virtio_gpu_reset");
+        let twin = with_bug_in_module(&qemu, dir.join("twin"), "hw-display-virtio-gpu.so", bug);
+        let name = QemuBuild::probe(&twin).unwrap().into_candidate().unwrap().name;
+        let verdict =
+            replay(&workspace.open(recording.manifest.id, vec![qemu, twin]).await, Some(name)).await;
+        assert!(verdict.divergence().is_some_and(Divergence::is_crash), "QEMU {release}: {verdict:?}");
     }
 }
 

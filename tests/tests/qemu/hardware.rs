@@ -146,7 +146,7 @@ fn steady_traffic_prevents_neither_snapshots_nor_the_end() {
         recorder.join().unwrap().expect(8).json()
     });
     assert!(recorded["snapshots"].as_u64() >= Some(2), "{recorded}");
-    assert_eq!(recorded["verify_reason"], "not compared: sent packets");
+    assert!(recorded["conclusion"] == "match" && recorded["verify_reason"].is_null(), "{recorded}");
 }
 
 #[test]

@@ -143,7 +143,7 @@ fn semihosting_files_replay_on_a_build_with_other_symbols() {
         assert_eq!(std::fs::read(site.path("out")).unwrap(), b"hello\n");
         for other in builds.iter().filter(|other| *other != own) {
             let name = QemuBuild::probe(other).unwrap().name;
-            site.heddle(other, &format!("replay r{number} --against {name}"), b"").expect(0);
+            site.heddle(other, &format!("replay r{number} --against {name} --waive timers"), b"").expect(0);
         }
     }
 }
@@ -192,7 +192,9 @@ fn stripped_candidate_must_reach_the_recorded_ram() {
     let own = PathBuf::from(qemu_path("arm"));
     site.heddle(&own, &format!("record qemu --name r -- {CORTEX_M}"), b"").expect(0);
     let faithful = qemu_copy::stripped(&own, site.path("faithful"));
-    let report = site.heddle(&own, &format!("replay r --against {}", faithful.display()), b"").expect(0).out;
+    let line = format!("replay r --against {}", faithful.display());
+    assert!(site.heddle(&own, &line, b"").expect(6).err.contains("--waive timers"));
+    let report = site.heddle(&own, &format!("{line} --waive timers"), b"").expect(0).out;
     assert!(!report.contains("final state"), "{report}");
 
     let faulty = qemu_copy::stripped(&own, site.path("faulty"));
