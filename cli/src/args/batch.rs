@@ -111,7 +111,7 @@ pub struct Rerun {
     /// Run the guests on this QEMU, with their recorded machine type.
     ///
     /// EMULATOR is a version listed by `heddle get nodes -o wide`. The embedded cluster also accepts a path.
-    #[arg(long, value_name = "EMULATOR")]
+    #[arg(long, value_name = "EMULATOR", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub against: Option<String>,
     /// Set a label on the new recordings, which also inherit the labels of the originals (repeatable).
     #[arg(long = "label", value_name = "KEY=VALUE")]

@@ -32,7 +32,7 @@ pub struct Replay {
     ///
     /// For testing, `+flip:ICOUNT:xN:BIT` is the built-in machine with an injected fault: it flips bit BIT of register
     /// xN after ICOUNT instructions.
-    #[arg(long, value_name = "EMULATOR")]
+    #[arg(long, value_name = "EMULATOR", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub against: Option<String>,
     /// Let the emulator of --against match without these comparisons if they are impossible (repeatable).
     ///
@@ -142,7 +142,7 @@ pub struct Hunt {
     ///
     /// For testing, `+flip:ICOUNT:xN:BIT` is the built-in machine with an injected fault: it flips bit BIT of register
     /// xN after ICOUNT instructions.
-    #[arg(long, value_name = "EMULATOR")]
+    #[arg(long, value_name = "EMULATOR", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub against: Option<String>,
     /// Let the emulator of --against match without these comparisons if they are impossible (repeatable).
     ///

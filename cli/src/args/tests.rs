@@ -30,6 +30,14 @@ fn rejects_options_that_would_have_no_effect() {
 }
 
 #[test]
+fn candidate_must_not_be_empty() {
+    for command in ["replay", "hunt", "rerun"] {
+        let error = parse(&format!("heddle {command} a --against ")).unwrap_err();
+        assert!(error.contains("a value is required for '--against"), "{error}");
+    }
+}
+
+#[test]
 fn waivers_are_lists_of_known_names() {
     let parsed = parse("heddle replay --waive disks,timers --waive output a --against q").unwrap();
     assert!(parsed.contains("waive: [Disks, Timers, Output]"), "{parsed}");
