@@ -9,7 +9,7 @@ use crate::qemu::replay::output::is_write;
 use crate::qemu::replay::replay_and_keep;
 use crate::qemu::span::QemuSpan;
 use crate::qemu::span::ending::Ending;
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use heddle_proto::qemu::is_other_release;
 use heddle_proto::verdict::TaskResult;
 
@@ -27,10 +27,10 @@ impl Recording {
         }
         let has_results = span.can_include_ending() || span.events.iter().any(is_write);
         let lacks_output = has_results && !span.has_output() && self.final_state().await?.is_none();
-        let build = match self.own_qemu().await {
-            Ok(build) if build.is_tapped && (lacks_output || build.has_symbols || build.is_uploaded) => build,
-            Err(error) if !error.is::<Unsupported>() => return Err(error),
-            _ => return Ok(()),
+        let can_report =
+            |own: &QemuBuild| own.is_tapped && (lacks_output || own.has_symbols || own.is_uploaded);
+        let Some(build) = self.own_qemu_other_than(candidate).await?.filter(can_report) else {
+            return Ok(());
         };
         let is_other_release = is_other_release(&build.name, &candidate.name);
         let mut own_span = span.clone();
@@ -40,10 +40,7 @@ impl Recording {
             own_span.include_ending()
         }
         let control = control.for_side_replay();
-        let candidate = candidate.clone();
         let replay = move || {
-            // The recording's build may be found in the candidate's own files, which cannot vouch for themselves.
-            ensure!(!build.may_be(&candidate), "the recording's build is installed only as the candidate");
             replay_and_keep(&own_span, &build, &control).map(|(replayed, own, _)| (replayed.result, own))
         };
         match tokio::task::spawn_blocking(replay).await? {
@@ -59,6 +56,22 @@ impl Recording {
             Err(error) if super::substitute::is_transient(&error) => Err(error),
             // The candidate may be the fix for whatever keeps the recording's own emulator from replaying it.
             _ => Ok(()),
+        }
+    }
+
+    /// Returns the recording's own QEMU. Its build may also be found in the files of `candidate`, which cannot vouch for
+    /// themselves.
+    async fn own_qemu_other_than(&self, candidate: &QemuBuild) -> Result<Option<QemuBuild>> {
+        let first = match self.own_qemu().await {
+            Err(error) if error.is::<Unsupported>() => return Ok(None),
+            first => first?,
+        };
+        let candidate = candidate.clone();
+        let is_other = move |build: &QemuBuild| !build.may_be(&candidate);
+        let check = is_other.clone();
+        match tokio::task::spawn_blocking(move || Some(first).filter(check)).await? {
+            Some(first) => Ok(Some(first)),
+            None => Ok(self.context.offer().await.find_program(&self.manifest.build, is_other).await),
         }
     }
 

@@ -60,7 +60,8 @@ impl Recording {
         else {
             return Ok(first);
         };
-        Ok(self.context.offer().await.find_with_options(&self.manifest.build, options).await.unwrap_or(first))
+        let has_options = move |build: &QemuBuild| build.wrapper_options == options;
+        Ok(self.context.offer().await.find_program(&self.manifest.build, has_options).await.unwrap_or(first))
     }
 
     /// Returns the installed QEMU that runs the recording's guest again: its own build, or else the closest.

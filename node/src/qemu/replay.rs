@@ -12,17 +12,17 @@ mod verdict;
 pub(crate) mod watch;
 
 use crate::control::{Control, Replayed};
-use crate::error::Inconclusive;
+use crate::error::{Inconclusive, Unsupported};
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::process::Process;
 use crate::qemu::process::scratch::Scratch;
+use crate::qemu::process::{ExitedEarly, Process};
 use crate::qemu::replay::tracer::Tracer;
 use crate::qemu::replay::watch::{End, Watch};
 use crate::qemu::span::QemuSpan;
 use crate::qemu::span::ending::Produced;
 use crate::qemu::span::launch::{RunOptions, RunningReplay};
 use crate::qemu::timeline;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use heddle_proto::verdict::TaskResult;
 use std::fs::File;
 use std::time::Instant;
@@ -43,7 +43,13 @@ pub(crate) fn replay_and_keep(
     control: &Control,
 ) -> Result<(Replayed, Produced, RunningReplay)> {
     let start_time = Instant::now();
-    let mut started = span.start(build, RunOptions { is_pinned: true, is_stopped: false })?;
+    let is_other_build = !build.has_name(&span.manifest.build) && span.adaptation(build).is_none();
+    let mut started = match span.start(build, RunOptions { is_pinned: true, is_stopped: false }) {
+        Err(error) if is_other_build && error.is::<ExitedEarly>() => {
+            bail!(cannot_start(build, &error.to_string()))
+        }
+        started => started?,
+    };
     let started_ms = start_time.elapsed().as_millis() as u64;
     let mut tracer = Tracer::new(span);
     tracer.add_last(
@@ -87,6 +93,11 @@ pub(crate) fn conclude(
     }
     let result = TaskResult::Replay(verdict);
     Ok((Replayed { result, console, console_icounts, has_reset: false, handoff_snapshot: None }, produced))
+}
+
+/// Returns the error for another build than the recording's that has exited before its guest ran. It may merely lack a device.
+fn cannot_start(build: &QemuBuild, reason: &str) -> Unsupported {
+    Unsupported(format!("{} cannot start the recorded machine: {}", build.name, reason.trim()))
 }
 
 /// Returns the error to report after a monitor command has failed with `error`. The command may have failed only

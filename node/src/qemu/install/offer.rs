@@ -87,19 +87,19 @@ impl QemuOffer {
         spawn_blocking(search).await.ok()?
     }
 
-    /// Returns a program that starts the build `name` and adds exactly `options`.
-    pub(crate) async fn find_with_options(&self, name: &str, options: Vec<String>) -> Option<QemuBuild> {
-        if !self.is_on_demand {
-            let builds = self.builds.borrow();
-            return builds
-                .iter()
-                .find(|build| build.has_name(name) && build.wrapper_options == options)
-                .cloned();
-        }
+    /// Returns a program that starts the build `name`, and that `is_wanted` accepts. That function may block.
+    pub(crate) async fn find_program(
+        &self,
+        name: &str,
+        is_wanted: impl Fn(&QemuBuild) -> bool + Send + 'static,
+    ) -> Option<QemuBuild> {
+        let fixed = (!self.is_on_demand).then(|| self.builds.borrow().clone());
         let name = name.to_string();
-        spawn_blocking(move || discovery::first_named(&name, |build| build.wrapper_options == options))
-            .await
-            .ok()?
+        let search = move || match fixed {
+            Some(builds) => builds.into_iter().find(|build| build.has_name(&name) && is_wanted(build)),
+            None => discovery::first_named(&name, is_wanted),
+        };
+        spawn_blocking(search).await.ok()?
     }
 
     /// Returns the build that is closest to the build `name`. An on-demand offer searches the host, and adds the

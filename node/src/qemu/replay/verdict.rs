@@ -1,10 +1,10 @@
 //! Decides the verdict of a replay that has ended, by comparing its output, its exit code and its final state.
 
-use super::explain;
 use super::final_state::FinalState;
 use super::gaps::{self, Gap};
 use super::tracer::Tracer;
 use super::watch::{End, Watch};
+use super::{cannot_start, explain};
 use crate::error::Inconclusive;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::ring::Stage;
@@ -90,6 +90,10 @@ pub(super) fn judge(
         (Ok(Some(known)), _) if span.own_writes.is_some() && judge.exit_code.is_none() => Some(known),
         (Ok(Some(earlier)), Some(output)) if earlier.position.event < output.position.event => Some(earlier),
         (_, Some(output)) => Some(output),
+        // Whatever has made a device go wrong may also keep QEMU from saving its state.
+        (Err(_), None) if let Some(wrong) = judge.tracer.actions.mismatch().filter(|it| it.is_in_replay) => {
+            Some(judge.tracer.action_divergence(wrong))
+        }
         (at_end, None) => at_end?,
     };
     let divergence = judge.compare_actions(divergence.as_deref()).or(divergence);
@@ -260,6 +264,8 @@ impl Judge<'_, '_> {
             (DivergenceKind::WrongKind, format!("{CRASH}{}", output.trim()))
         } else if !has_run && self.span.adaptation(self.build).is_some() {
             bail!(Unadaptable(format!("QEMU exited: {}", output.trim())));
+        } else if !has_run && self.span.start.is_none() && !self.build.has_name(&self.span.manifest.build) {
+            bail!(cannot_start(self.build, &output));
         } else {
             return Err(self.span.blame_snapshot(anyhow!("QEMU exited during the replay: {output}")));
         };
