@@ -7,6 +7,8 @@ mod json;
 
 use heddle_cli::local::ClusterFile;
 use heddle_node::qemu::install::builds::QemuBuild;
+use heddle_tests::qemu_copy::{Bug, with_bug};
+use heddle_tests::qemu_path;
 use heddle_tests::{Child, Embedded, is_full, leave_out, page, root, run, skip};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -296,6 +298,27 @@ fn qemu_recording_of_0_8_0_replays_with_its_disk_and_network() {
     replays(&heddle, name, &[1, 4]);
     let expected: String = (0..8).map(|round| format!("round {round}\n")).collect();
     assert_eq!(heddle.heddle(&["replay", name, "--console"]).expect(0).out, expected);
+
+    // The recording has no packets, so they come from its own QEMU, which cannot also be the candidate.
+    let own = qemu_path("x86_64");
+    if QemuBuild::probe(Path::new(&own)).unwrap().name != "qemu-x86_64-7.2.22-70defc5b0745" {
+        return leave_out("the candidates need the very build that made the recording");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let candidate = |name, bug| with_bug(&own, dir.path().join(name), bug).display().to_string();
+    for (candidate, code, text) in [
+        (candidate("harmless", Bug::Renames(".gnu_debuglink", ".gnu_debuglinc")), 0, "match"),
+        (candidate("dead", Bug::Skips("qemu_sendv_packet_async")), 3, "no packet to network"),
+        (
+            candidate("cardless", Bug::Renames("x-txtimer", "x-txtimes")),
+            6,
+            "cannot start the recorded machine",
+        ),
+        (own.clone(), 6, "--waive packets,disks"),
+    ] {
+        let output = heddle.heddle(&["replay", name, "--spans", "1", "--against", &candidate]).expect(code);
+        assert!(output.out.contains(text) || output.err.contains(text), "{}{}", output.out, output.err);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
