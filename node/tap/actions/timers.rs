@@ -83,6 +83,8 @@ struct Due {
 struct State {
     /// The guest's clock and its timers need not agree while the guest is stopped, because QEMU may be loading a snapshot.
     is_running: bool,
+    /// Whether QEMU has last locked the list of the guest's clock to fire its timers, and so not to set one.
+    is_firing: bool,
     last_look: Moment,
     due: [Option<Due>; TIMERS_MAX],
     /// The first timer of the host's clock, if the latest look was directly before QEMU may have fired it.
@@ -93,6 +95,7 @@ struct State {
 static QEMU: SetOnce<Qemu> = SetOnce::new();
 static STATE: ReplayLocked<State> = ReplayLocked::new(State {
     is_running: false,
+    is_firing: false,
     last_look: Moment { icount: 0, ns: 0 },
     due: [None; TIMERS_MAX],
     firing: None,
@@ -137,12 +140,19 @@ unsafe extern "C" fn lock(mutex: Opaque, file: *const c_char, line: c_int) {
     unsafe {
         (qemu.take)(mutex, file, line);
         if mutex.addr() == qemu.guest_list + LIST_LOCK {
-            with_running_guest(|state| state.look_at_guest_clock(qemu));
+            with_running_guest(|state| {
+                state.is_firing = qemu.layout.firing_lines.contains(&line);
+                state.look_at_guest_clock(qemu);
+            });
         } else if mutex.addr() == qemu.host_list + LIST_LOCK {
             with_state(|state| state.look_at_host_clock(qemu, qemu.layout.firing_lines.contains(&line)));
         } else if qemu.first_cpu.contains(&mutex.addr()) && qemu.is_changing_guest_list() {
             // QEMU 11 hands a timer that is already due to the first CPU, instead of adding it to the list.
-            with_running_guest(|state| state.report(Kind::GuestTimer, None, state.last_look));
+            with_running_guest(|state| {
+                if !state.is_firing {
+                    state.report(Kind::GuestTimer, None, state.last_look);
+                }
+            });
         }
     }
 }
