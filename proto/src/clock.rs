@@ -12,6 +12,7 @@
 //! clock close to VirtualRt, and lets no warp take the clock beyond VirtualRt. Each `ClockVirtualRt` is then followed by
 //! two reads, by one more if the warp's timer has fired, and by two more if the shift is adjusted.
 
+use crate::event::output::Output;
 use crate::manifest::{EmulatorSpec, Manifest, Sleep};
 use crate::{Body, CheckpointKind, ClockKind, Event, Role, v1};
 
@@ -151,6 +152,12 @@ impl GuestClock {
     pub fn advance(&mut self, event: &Event) -> [Reading; 2] {
         if !self.has_started() {
             self.leading_events -= 1;
+            return [self.now; 2];
+        }
+        // The record of an overdue timer can lie between the reads that follow a checkpoint.
+        if event.icount == self.now.icount
+            && matches!(Output::from_event(&event.body), Some(Output::Action(_)))
+        {
             return [self.now; 2];
         }
         let read = match event.body {
