@@ -2,6 +2,7 @@
 
 use heddle_node::qemu::install::discovery::offered;
 use heddle_proto::{Body, CheckpointKind, Event, RecordingId, Role};
+use heddle_qemu::feed::is_action;
 use heddle_qemu::roles::is_pinned;
 use heddle_tests::{CommandOutput, Processes, copy, is_installed, qemu_path, run, skip};
 use std::process::Command;
@@ -83,14 +84,15 @@ impl Site {
     }
 }
 
-/// Returns the indexes of the clock warps that `role` started directly after a timer.
-fn warps_after_timers(events: &[Event], role: Role) -> Vec<usize> {
+/// Returns the indexes of the timers' checkpoints directly after which `role` started a clock warp.
+fn timers_before_warps(events: &[Event], role: Role) -> Vec<usize> {
     let is_wanted = |at: &usize| {
-        let (timer, warp) = (&events[at - 1], &events[*at]);
+        let timer = &events[*at];
+        let next = events[at + 1..].iter().find(|event| !is_action(event));
         timer.body == Body::Checkpoint(CheckpointKind::ClockVirtual)
-            && (&warp.body, warp.role, warp.icount) == (&WARP, role, timer.icount)
+            && next.is_some_and(|warp| (&warp.body, warp.role, warp.icount) == (&WARP, role, timer.icount))
     };
-    (1..events.len()).filter(is_wanted).collect()
+    (0..events.len()).filter(is_wanted).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -98,7 +100,7 @@ async fn timer_cannot_take_the_warp_of_the_main_loop() {
     let Some(site) = Site::new(false).await else { return };
     for options in ["--verify", "--verify --smp 2"] {
         let events = site.record(options).await;
-        assert_ne!(warps_after_timers(&events, Role::Iothread), [0; 0]);
+        assert_ne!(timers_before_warps(&events, Role::Iothread), [0; 0]);
         site.heddle("index guest --snapshots 3").expect(0);
         for spans in [1, 4] {
             let report = site.heddle(&format!("replay guest --spans {spans} -o json")).expect(0).json();
@@ -142,7 +144,7 @@ async fn only_an_unenforced_warp_may_match_on_the_wrong_thread() {
     let last = events[..end].iter().rposition(|event| is_pinned(&event.body)).unwrap();
     site.assert_detects_other_role(&events, warp, "").await;
     site.assert_detects_other_role(&events, last, "").await;
-    let timer = warps_after_timers(&events, Role::Vcpu)[0] - 1;
+    let timer = timers_before_warps(&events, Role::Vcpu)[0];
     for at in [warp, timer] {
         site.assert_detects_other_role(&events, at, &against).await;
     }
