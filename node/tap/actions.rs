@@ -13,6 +13,7 @@ pub use disks::deliver_reads;
 
 use super::internals::{Actions, Clock, EXECUTED, Machine, Notifier, Opaque};
 use super::layout::REPORT_ICOUNT;
+use super::output::Kind;
 use super::runtime::SetOnce;
 use super::semihosting::records::end_request;
 use super::{LOG, VCPU, is_recording, output, push_mark, running_cpu, thread};
@@ -20,8 +21,7 @@ use core::ffi::CStr;
 use core::ptr::null_mut;
 use core::sync::atomic::Ordering;
 
-/// The kind of the record that says which actions the tap watches, and its bits.
-const WATCHED: u8 = 6;
+/// The bits of a [`Kind::Watched`] record, one for each hook that the tap has installed.
 const PACKETS: u8 = 1;
 const DISKS: u8 = 2;
 const FOLDERS: u8 = 4;
@@ -30,19 +30,6 @@ const TIMERS: u8 = 8;
 const MESSAGE_BYTES: usize = 128;
 /// The number of bytes that a record keeps of a disk write.
 const SECTOR_BYTES: usize = 32;
-
-/// The kind of a record. The numbers are stored in recordings.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    Packet = 7,
-    DiskWrite = 8,
-    DiskZeros = 9,
-    DiskDiscard = 10,
-    DiskFlush = 11,
-    FolderRequest = 12,
-    GuestTimer = 13,
-    HostTimer = 14,
-}
 
 static CLOCK: SetOnce<Clock> = SetOnce::new();
 
@@ -62,7 +49,7 @@ unsafe extern "C" fn machine_done(_: *mut Notifier, _: Opaque) {
     let hooks =
         unsafe { bit(packets::watch(), PACKETS) | bit(disks::watch(), DISKS) | bit(timers::watch(), TIMERS) };
     // QEMU does not start with a shared folder that the tap cannot take over.
-    output::report(WATCHED, &[&[hooks | FOLDERS]]);
+    output::report(Kind::Watched as u8, &[&[hooks | FOLDERS]]);
 }
 
 /// Reports that the guest hands `data` to `device`. `offset` and `bytes` are the range of a disk request. The caller holds

@@ -33,6 +33,15 @@ pub enum Kind {
     HostFile = 2,
     Request = 3,
     FinalState = 4,
+    Watched = 6,
+    Packet = 7,
+    DiskWrite = 8,
+    DiskZeros = 9,
+    DiskDiscard = 10,
+    DiskFlush = 11,
+    FolderRequest = 12,
+    GuestTimer = 13,
+    HostTimer = 14,
 }
 
 /// The latest `writev` of a recording, until the log shows whether it was the guest's.

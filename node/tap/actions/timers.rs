@@ -16,7 +16,7 @@
 //! fires, and each that the guest sets to be the next.
 //!
 //! QEMU locks a list of timers before each change, through a function that can be replaced. The tap looks at the list
-//! then, and so sees every state that the list has. Further looks change nothing about what it reports.
+//! then, and so sees every state that the list has. The reports do not depend on how often it looks.
 
 mod devices;
 mod layout;

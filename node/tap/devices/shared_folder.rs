@@ -12,12 +12,13 @@
 //! Numbers are big-endian. The *skew* is the file offset of a read, modulo the size of a page.
 
 use super::bottom_halves::scheduled;
-use crate::actions::{self, Buffer, Kind};
+use crate::actions::{self, Buffer};
 use crate::exported::find_word;
 use crate::internals::{
     DEVICE_WORDS, Element, IoVec, Log, Opaque, PDUS, PUSH_AND_NOTIFY, Pdu, QUEUE_WORDS, Server,
     TRANSPORT_WORDS, Virtio,
 };
+use crate::output::Kind;
 use crate::own_records::{self, Tag};
 use crate::runtime::fail;
 use crate::semihosting::records::end_request;
