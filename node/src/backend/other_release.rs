@@ -118,10 +118,7 @@ impl Recording {
 
     /// Returns `span` on the recording's own QEMU, unless that is missing.
     async fn baseline(&self, span: QemuSpan) -> Result<Option<Side>> {
-        match self.own_qemu().await {
-            Err(error) if error.is::<Unsupported>() => Ok(None),
-            build => Ok(Some(Side { span, build: build? })),
-        }
+        Ok(self.own_qemu_if_available().await?.map(|build| Side { span, build }))
     }
 }
 

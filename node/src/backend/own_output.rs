@@ -3,7 +3,6 @@
 
 use super::Recording;
 use crate::control::Control;
-use crate::error::Unsupported;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::replay::output::is_write;
 use crate::qemu::replay::replay_and_keep;
@@ -14,8 +13,8 @@ use heddle_proto::qemu::is_other_release;
 use heddle_proto::verdict::TaskResult;
 
 impl Recording {
-    /// Makes `span` expect what the recording lacks, by replaying it on the recording's own emulator. Leaves it unchanged if
-    /// that emulator is missing or diverges.
+    /// Replays `span` on the recording's own emulator, and stores the output and actions that the recording lacks as the
+    /// span's expected values. Leaves the span unchanged if that emulator is missing or diverges.
     pub(super) async fn add_own_output(
         &self,
         span: &mut QemuSpan,
@@ -62,10 +61,7 @@ impl Recording {
     /// Returns the recording's own QEMU. Its build may also be found in the files of `candidate`, which cannot vouch for
     /// themselves.
     async fn own_qemu_other_than(&self, candidate: &QemuBuild) -> Result<Option<QemuBuild>> {
-        let first = match self.own_qemu().await {
-            Err(error) if error.is::<Unsupported>() => return Ok(None),
-            first => first?,
-        };
+        let Some(first) = self.own_qemu_if_available().await? else { return Ok(None) };
         let candidate = candidate.clone();
         let is_other = move |build: &QemuBuild| !build.may_be(&candidate);
         let check = is_other.clone();

@@ -64,6 +64,14 @@ impl Recording {
         Ok(self.context.offer().await.find_program(&self.manifest.build, has_options).await.unwrap_or(first))
     }
 
+    /// Like [`Recording::own_qemu`], but returns `None` if that build is missing.
+    pub(super) async fn own_qemu_if_available(&self) -> Result<Option<QemuBuild>> {
+        match self.own_qemu().await {
+            Err(error) if error.is::<Unsupported>() => Ok(None),
+            own => own.map(Some),
+        }
+    }
+
     /// Returns the installed QEMU that runs the recording's guest again: its own build, or else the closest.
     pub(crate) async fn qemu_for_rerun(&self) -> Option<QemuBuild> {
         self.manifest.qemu()?;
