@@ -13,9 +13,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// The comparison of one replay's actions.
 #[derive(Default)]
 pub(super) struct ActionCheck {
-    /// What the expected actions cover.
+    /// The kinds of action for which there are expected values.
     recorded: Watched,
-    /// What the replay reports, and those of its actions for which nothing is expected.
+    /// The kinds of action that the replay's tap watches, and the replay's actions of the kinds that `recorded` lacks.
     pub(super) unrecorded: Actions,
     sequences: BTreeMap<(Comparison, Vec<u8>), Sequence>,
     /// The kinds of action that one of the two runs is known to have.
@@ -35,7 +35,7 @@ pub(super) struct Mismatch {
     pub(super) icount: u64,
     pub(super) expected: Side,
     pub(super) found: Side,
-    /// Whether the replay has a wrong or extra action, which says more than any other divergence at the same icount.
+    /// Whether the action is wrong or extra, and not missing. It then takes precedence over another divergence at its icount.
     pub(super) is_in_replay: bool,
     /// Whether both runs have an action there, so that it is neither missing nor extra.
     pub(super) has_counterpart: bool,
@@ -67,7 +67,7 @@ impl ActionCheck {
         }
     }
 
-    /// Notes what the replay's tap reports.
+    /// Sets the kinds of action that the replay's tap watches.
     pub(super) fn set_observed(&mut self, watched: Watched) {
         self.unrecorded.watched = watched;
     }
