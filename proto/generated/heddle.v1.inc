@@ -4032,12 +4032,16 @@ pub struct SubmitRequest {
     /// Work with a higher priority is leased first.
     #[prost(sint32, tag = "10")]
     pub priority: i32,
-    /// For a hunt: skip the spans that end before this instruction count.
+    /// For a hunt: start at this instruction count, from a temporary snapshot if it has none.
     #[prost(uint64, tag = "11")]
     pub from_icount: u64,
     /// With `against`: the comparisons that a match may lack if they are impossible.
     #[prost(enumeration = "Comparison", repeated, tag = "12")]
     pub waived: ::prost::alloc::vec::Vec<i32>,
+    /// For a replay with `against`: the share of the recording's instructions that must be compared, in millionths.
+    /// If it is not set, all of them must.
+    #[prost(uint32, optional, tag = "13")]
+    pub min_compared_ppm: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SubmitReply {
@@ -4075,13 +4079,17 @@ pub struct BatchPlan {
     #[prost(uint32, tag = "9")]
     pub spans: u32,
     /// Options as JSON, which depend on the kind of job. For "record", they describe the guest to run. For
-    /// "archive", they name the step to perform. For "replay", they are {"hunts": N}, where N is the maximum
-    /// number of divergences for which to find the first differing instruction (20 if the field is empty).
+    /// "archive", they name the step to perform. For "replay", they are {"hunts": N, "restarts": M}. N is the maximum
+    /// number of new divergences for which to find the first differing instruction (20 by default). M is the maximum
+    /// number of accepted differences in one span after which the comparison goes on (8 by default).
     #[prost(bytes = "bytes", tag = "10")]
     pub guest: ::prost::bytes::Bytes,
     /// For replays and hunts: as in `SubmitRequest`.
     #[prost(enumeration = "Comparison", repeated, tag = "11")]
     pub waived: ::prost::alloc::vec::Vec<i32>,
+    /// For replays: as in `SubmitRequest`. It applies to each recording.
+    #[prost(uint32, optional, tag = "12")]
+    pub min_compared_ppm: ::core::option::Option<u32>,
 }
 /// One recording of a batch.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4409,7 +4417,7 @@ pub struct Task {
     pub index: u32,
     #[prost(uint32, tag = "3")]
     pub attempt: u32,
-    /// replay | lockstep | index | record | archive
+    /// replay | lockstep | index | snapshot | record | archive
     #[prost(string, tag = "4")]
     pub kind: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "5")]
@@ -4437,6 +4445,9 @@ pub struct Task {
     /// The W3C trace context of the job. Empty if the job is not traced.
     #[prost(string, tag = "14")]
     pub traceparent: ::prost::alloc::string::String,
+    /// For a snapshot task: the earliest instruction count at which to save.
+    #[prost(uint64, tag = "16")]
+    pub snapshot_icount: u64,
 }
 /// A span starts at a snapshot (at power-on if `snapshot_root` is empty) and ends at an event index and icount.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

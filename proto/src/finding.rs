@@ -3,6 +3,10 @@
 //! The coordinator stores a JSON list of [`Finding`]s under [`notes::FINDINGS`](crate::wire::notes::FINDINGS) when a
 //! batch ends, and copies the list to [`notes::ACCEPTED`](crate::wire::notes::ACCEPTED) when a user accepts it.
 
+mod coverage;
+
+pub use coverage::{Coverage, Gap, InvalidShare, Share};
+
 use crate::{RecordingId, v1};
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
@@ -17,8 +21,11 @@ pub struct Cause {
     /// The last instruction before the states differed, disassembled. `None` unless a hunt (a search for the
     /// first differing instruction) found it.
     pub instruction: Option<String>,
-    /// The names of the registers, pages or devices that differed, without their values.
+    /// The names of the registers, the devices' fields, the memory and the disks that differed, without their values.
     pub differs: Vec<String>,
+    /// The device and the offset that the instruction accessed. Without an instruction, the device whose output differed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device: Option<String>,
     /// The program counter at which the replay noticed the divergence. `None` if the exact instruction is
     /// known from a hunt.
     pub pc: Option<u64>,
@@ -36,7 +43,7 @@ impl Cause {
         Some(words[..=mnemonic].join(" "))
     }
 
-    /// Returns [`Cause::differs`] without repetitions and remarks. The name of a device stands for each of its fields.
+    /// Returns [`Cause::differs`] without repetitions and remarks.
     pub fn distinct_differs(&self) -> Vec<&str> {
         let mut seen = HashSet::new();
         self.differs
@@ -62,6 +69,12 @@ pub struct Occurrence {
     /// The details that tell this divergence from others with the same cause. Release 0.5.0 stored none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub evidence: Option<Evidence>,
+    /// The hunt that has found the divergence, if it is not the usual one for a span of the replay.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<String>,
+    /// How much of the recording the batch has compared. Releases before 0.9.0 stored none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub coverage: Option<Coverage>,
 }
 
 /// The details of a divergence that distinguish two faults with the same [`Cause`].
@@ -73,6 +86,9 @@ pub struct Evidence {
     pub symptom: String,
     /// A hash of the name of the emulator build that diverged.
     pub emulator: String,
+    /// The instruction count at which the replay started. Releases before 0.9.0 stored none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<u64>,
     /// The first difference, if a hunt has located it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
@@ -85,6 +101,15 @@ pub struct Origin {
     pub icount: u64,
     /// For each item of [`Cause::differs`], the number of the wrong bit, or `None` unless exactly one bit is wrong.
     pub bits: Vec<Option<u32>>,
+    /// A hash of everything that differs, with the values. Releases before 0.9.0 stored none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub values: Option<String>,
+    /// Whether the cause is too vague to identify the fault elsewhere. An acceptance then covers only this position.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_local: bool,
+    /// Whether the hunt could not compare the whole states after the instruction, so that more may differ than it has named.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_partial: bool,
 }
 
 impl Occurrence {
@@ -92,22 +117,29 @@ impl Occurrence {
     pub fn origin(&self) -> Option<&Origin> {
         self.evidence.as_ref()?.origin.as_ref()
     }
+
+    /// Returns the instruction count of the first difference, or else the one at which the replay noticed it.
+    pub fn position(&self) -> u64 {
+        self.origin().map_or(self.icount, |origin| origin.icount)
+    }
+
+    /// Returns whether the batch has compared enough of the recording for it to pass, once its findings are accepted.
+    pub fn is_compared(&self) -> bool {
+        self.coverage.is_some_and(|coverage| coverage.is_enough)
+    }
 }
 
 /// Whether a finding shows a real defect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Classification {
     /// Nothing suggests that the divergence is spurious.
+    // Releases before 0.9.0 stored `cantjudge` for divergences near the start of a log.
     #[default]
-    #[serde(rename = "defect")]
+    #[serde(rename = "defect", alias = "cantjudge")]
     Defect,
     /// A second replay gave a different result, so the cause may be nondeterminism or a faulty host.
     #[serde(rename = "unsure")]
     Flaky,
-    /// The replaying emulator interprets logs differently from the recording emulator, so it cannot verify
-    /// these recordings.
-    #[serde(rename = "cantjudge")]
-    Incompatible,
 }
 
 /// The divergences of a batch that have the same cause.
@@ -178,19 +210,20 @@ impl Finding {
     }
 }
 
-/// The options of a batch of replays. They are sent as JSON in the field `BatchPlan.guest`. Release 0.5.0
-/// ignores that field in a batch of replays.
+/// The options of a batch of replays. They are sent as JSON in the field `BatchPlan.guest`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReplayOptions {
-    /// The maximum number of divergences for which the coordinator searches for the first differing
-    /// instruction. The coordinator searches the shortest recordings first.
+    /// The maximum number of new divergences for which the coordinator searches for the first differing
+    /// instruction. The coordinator searches the shortest recordings first. With 0, it searches for none at all.
     pub hunts: usize,
+    /// The maximum number of accepted differences in one span after which the comparison goes on.
+    pub restarts: u32,
 }
 
 impl Default for ReplayOptions {
     fn default() -> ReplayOptions {
-        ReplayOptions { hunts: 20 }
+        ReplayOptions { hunts: 20, restarts: 8 }
     }
 }
 
@@ -237,9 +270,9 @@ mod tests {
 
     #[test]
     fn released_findings_round_trip() {
-        for standing in ["defect", "unsure", "cantjudge"] {
+        for (standing, read) in [("defect", "defect"), ("unsure", "unsure"), ("cantjudge", "defect")] {
             let finding: Finding = serde_json::from_value(released(standing)).unwrap();
-            assert_eq!(serde_json::to_value(finding.to_view()).unwrap(), released(standing));
+            assert_eq!(serde_json::to_value(finding.to_view()).unwrap(), released(read));
         }
     }
 
@@ -271,6 +304,7 @@ mod tests {
                 kind: "state".into(),
                 instruction: Some(instruction.into()),
                 differs: vec![],
+                device: None,
                 pc: None,
             };
             assert_eq!(cause.operation().as_deref(), operation);
@@ -281,7 +315,7 @@ mod tests {
     fn plan_without_options_hunts_twenty() {
         let mut plan = v1::BatchPlan::default();
         assert_eq!(ReplayOptions::from_plan(&plan).hunts, 20);
-        ReplayOptions { hunts: 0 }.write_to(&mut plan);
+        ReplayOptions { hunts: 0, ..ReplayOptions::default() }.write_to(&mut plan);
         assert_eq!(ReplayOptions::from_plan(&plan).hunts, 0);
     }
 }

@@ -15,6 +15,7 @@ use crate::verdict::{Divergence, DivergenceKind, Finding, Outcome, Proof, Side, 
 use crate::wire::{JobOutcome, Phase, TaskState, UnknownWord};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// The error message of a cancelled job. Clients compare against this text, so it must not change.
 pub const CANCELLED: &str = "it was cancelled";
@@ -203,6 +204,7 @@ pub fn verdict_of(task: &v1::TaskRow) -> Option<Verdict> {
         TaskResult::Replay(verdict) => Some(verdict),
         TaskResult::Lockstep { .. }
         | TaskResult::Index { .. }
+        | TaskResult::Snapshot(_)
         | TaskResult::Recorded(_)
         | TaskResult::Archived(_) => None,
     }
@@ -213,11 +215,15 @@ pub fn verdict_of(task: &v1::TaskRow) -> Option<Verdict> {
 /// A span counts in full if it matched or reached the comparison of its final state. Any other span counts up to its last
 /// good event. An instruction that several spans have replayed counts once.
 pub fn compared_instructions<'a>(verdicts: impl IntoIterator<Item = &'a Verdict>) -> u64 {
-    let range = |verdict: &Verdict| match verdict.divergence() {
-        Some(found) if found.kind != DivergenceKind::State => (verdict.from.icount, found.last_good.icount),
-        _ => (verdict.from.icount, verdict.to.icount),
-    };
-    let mut ranges = Vec::from_iter(verdicts.into_iter().map(range));
+    covered_instructions(verdicts.into_iter().map(|verdict| match verdict.divergence() {
+        Some(found) if found.kind != DivergenceKind::State => verdict.from.icount..found.last_good.icount,
+        _ => verdict.from.icount..verdict.to.icount,
+    }))
+}
+
+/// Returns the number of instructions that lie in at least one of `ranges`.
+pub fn covered_instructions(ranges: impl IntoIterator<Item = Range<u64>>) -> u64 {
+    let mut ranges = Vec::from_iter(ranges.into_iter().map(|range| (range.start, range.end)));
     ranges.sort_unstable();
     let mut counted_to = 0;
     let mut sum = 0;

@@ -5,7 +5,7 @@ mod comparison;
 use crate::archive::Archived;
 use crate::manifest::Image;
 use crate::run::Recorded;
-use crate::{Hash, Position, RecordingId, Role};
+use crate::{Hash, Position, RecordingId, Role, SnapshotPlace};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -158,6 +158,9 @@ pub struct Divergence {
     /// The hart that `pc` belongs to, if the machine has several harts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hart: Option<u32>,
+    /// The network, disk, shared folder or timer whose action differs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device: Option<String>,
 }
 
 impl Divergence {
@@ -282,6 +285,9 @@ pub struct Finding {
     pub instruction: String,
     /// The registers, pages and device states that differ, each with both values.
     pub differs: Vec<String>,
+    /// A hash of the candidate's state in all that differs, including the contents that `differs` does not show.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub contents: Option<Hash>,
     /// The name of the kind of divergence.
     pub kind: String,
     /// The range in which the states differed, if they later became equal again.
@@ -324,6 +330,8 @@ pub enum TaskResult {
         /// The instruction counts of the snapshots.
         snapshots: Vec<u64>,
     },
+    /// The temporary snapshot from which a hunt starts, or `None` if the emulator cannot save one in the span.
+    Snapshot(Option<SnapshotPlace>),
     /// The result of an archive task.
     Archived(Archived),
 }

@@ -183,6 +183,8 @@ words! {
         Lockstep = "lockstep",
         /// Creates snapshots within a range of a recording.
         Index = "index",
+        /// Saves one temporary snapshot, which the recording does not list.
+        Snapshot = "snapshot",
         /// Runs the recording's guest again and records that run.
         Record = "record",
         /// Copies the recording to or from the archive, or verifies the archived copy.

@@ -246,6 +246,7 @@ fn describe(pair: &mut Pair, pc: u64, instruction: String, differs: Vec<String>)
         hart: pair.a.machine().hart_for_report(),
         instruction,
         differs,
+        contents: Some(pair.b.digest()),
         kind: diverged.unwrap_or_else(|| "state".into()),
         inputs: vec![],
         masked: None,

@@ -215,6 +215,7 @@ impl Replayer {
             last_good,
             pc,
             hart: None,
+            device: None,
         })));
     }
 

@@ -141,6 +141,15 @@ impl<'a> Action<'a> {
         }
     }
 
+    /// Names the network, disk, shared folder or timer.
+    pub fn place(&self) -> String {
+        match self {
+            Action::Timer(Timer { device: [], .. }) => "a timer".into(),
+            Action::Timer(timer) => format!("timer of {}", timer.device.escape_ascii()),
+            Action::Transfer(transfer) => transfer.place(),
+        }
+    }
+
     /// Describes a run in which the device of this action did nothing.
     pub fn describe_absence(&self) -> String {
         match self {

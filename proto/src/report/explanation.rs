@@ -22,6 +22,9 @@ pub struct Explanation {
     pub operands: Vec<String>,
     /// The device that the instruction accesses, and the offset of the register.
     pub device: Option<String>,
+    /// The memory to which the instruction has stored other values, with both values.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stores: Vec<String>,
     /// Further remarks.
     pub notes: Vec<String>,
     /// A program that shows the difference on plain QEMU, if the hunt has asked for one.

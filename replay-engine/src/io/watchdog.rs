@@ -97,6 +97,7 @@ pub(super) fn stuck_verdict(from: Position, position: Position) -> Verdict {
             last_good: from,
             pc: 0,
             hart: None,
+            device: None,
         })),
         from,
         to: position,
