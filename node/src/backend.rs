@@ -20,6 +20,7 @@ use crate::control::console::{Console, Watermarks};
 use crate::control::gdb_server::{DebugOptions, GdbServer};
 use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
+use crate::delivery::snapshots::NewSnapshot;
 use crate::error::BackendError;
 use anyhow::{Context, Result};
 use heddle_inspect::probe::Probe;
@@ -62,6 +63,16 @@ pub trait Backend: Sync {
         count: u32,
         control: Control,
     ) -> Result<Vec<u64>, BackendError>;
+
+    /// Replays a span on the recording's own emulator, and saves the first snapshot that it can from `icount` on. Returns
+    /// `None` if there is none before the end of the span. The snapshot is valid only as the start of the rest of this span.
+    async fn snapshot(
+        &self,
+        recording: &Recording,
+        bounds: v1::SpanBounds,
+        icount: u64,
+        control: Control,
+    ) -> Result<Option<NewSnapshot>, BackendError>;
 
     /// Replays a span twice, once as it was recorded and once with the changes that `span` specifies, and
     /// finds the first difference between the two replays.

@@ -13,6 +13,7 @@ use crate::control::console::{Console, Watermarks};
 use crate::control::gdb_server::{DebugOptions, GdbServer};
 use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
+use crate::delivery::snapshots::NewSnapshot;
 use crate::error::BackendError;
 use crate::files::blocks::BlockCache;
 use anyhow::Result;
@@ -92,6 +93,18 @@ impl Backend for BuiltinBackend {
         let (span, build) = fetch(recording, &span).await?;
         let _slot = control.acquire_slot().await;
         Ok(run(span.blocks(), index::index(&recording.context.store, span, build, count, control)).await?)
+    }
+
+    async fn snapshot(
+        &self,
+        recording: &Recording,
+        bounds: SpanBounds,
+        icount: u64,
+        control: Control,
+    ) -> Result<Option<NewSnapshot>, BackendError> {
+        let (span, build) = fetch(recording, &SpanRequest { bounds, ..SpanRequest::default() }).await?;
+        let _slot = control.acquire_slot().await;
+        Ok(run(span.blocks(), index::snapshot_at(span, build, icount, control)).await?)
     }
 
     async fn compare(

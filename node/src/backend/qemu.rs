@@ -9,6 +9,7 @@ use crate::control::console::{Console, Watermarks};
 use crate::control::gdb_server::{DebugOptions, GdbServer};
 use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
+use crate::delivery::snapshots::NewSnapshot;
 use crate::error::{BackendError, Unsupported};
 use crate::qemu::compare::{self, Found, Limits, Side};
 use crate::qemu::doctor::SEVERAL_CPUS;
@@ -168,6 +169,26 @@ impl Backend for QemuBackend {
             index::index(&recording.context.store, span, build, count, control).await
         })
         .await?)
+    }
+
+    async fn snapshot(
+        &self,
+        recording: &Recording,
+        bounds: SpanBounds,
+        icount: u64,
+        control: Control,
+    ) -> Result<Option<NewSnapshot>, BackendError> {
+        if has_quirk(&recording.manifest, Quirk::CrashesWhenSaving) {
+            return Ok(None);
+        }
+        let control = &control;
+        let run = |bounds| async move {
+            let (span, build) = fetch_to_inspect(recording, bounds, control).await?;
+            let row = recording.row.clone();
+            let control = control.clone();
+            spawn_blocking(move || index::snapshot_from(&span, &build, &row, icount, &control)).await?
+        };
+        Ok(in_slot(control.clone(), or_from_power_on(&recording.manifest, &bounds, run)).await?)
     }
 
     async fn compare(

@@ -4,17 +4,21 @@ use crate::builtin::execution::{Attempt, replay_confirmed};
 use crate::builtin::replay::Span;
 use crate::control::Control;
 use crate::control::console::AbortOnDrop;
-use crate::delivery::snapshots::{SnapshotQueue, WaitingSnapshots};
-use anyhow::{Context, Result, anyhow, ensure};
+use crate::delivery::snapshots::{NewSnapshot, SnapshotQueue, WaitingSnapshots};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use heddle_link::boxed;
 use heddle_proto::{Divergence, RecordingId, v1};
 use heddle_replay_engine::io::{self, RecordSink};
 use heddle_replay_engine::machine::Execution;
+use heddle_replay_engine::schedule::advance;
 use heddle_replay_engine::{Build, Snapshot};
 use heddle_store::{StoreClient, StoreError};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+
+/// The number of instructions between two checks for a cancellation.
+const CANCEL_CHECK_INSTRUCTIONS: u64 = 1 << 24;
 
 /// Replays `span`, which must cover the whole recording, with `build`, and stores up to `count` evenly spaced
 /// snapshots. Returns the icounts of the new snapshots.
@@ -60,6 +64,32 @@ pub async fn index(
             .context("cannot add a snapshot to the recording")?;
     }
     Ok(icounts)
+}
+
+/// Replays `span` up to `icount`, and returns the snapshot there, or `None` if the span ends first.
+pub(crate) async fn snapshot_at(
+    span: Span,
+    build: Build,
+    icount: u64,
+    control: Control,
+) -> Result<Option<NewSnapshot>> {
+    let replay = move || {
+        let mut emulator = span.emulator(build).map_err(|error| anyhow!(error))?;
+        emulator.capture_at(vec![icount]);
+        while emulator.machine().icount() < icount {
+            ensure!(!control.cancel.load(Ordering::Relaxed), "the task was cancelled");
+            let until = icount.min(emulator.machine().icount() + CANCEL_CHECK_INSTRUCTIONS);
+            if !advance(&mut emulator, until) {
+                let verdict = emulator.verdict().map_err(|error| anyhow!(error))?;
+                if let Some(divergence) = verdict.divergence() {
+                    bail!("cannot save a snapshot because the replay diverged: {divergence}");
+                }
+                return Ok(None);
+            }
+        }
+        Ok(emulator.take_snapshots().pop().map(NewSnapshot::from))
+    };
+    tokio::task::spawn_blocking(replay).await?
 }
 
 /// Replays `span` once, and stores the blocks of the snapshots at the icounts `wanted`. The result is the snapshots'

@@ -275,8 +275,9 @@ impl Search<'_> {
             _ => None,
         };
         explanation.notes.extend(note.map(String::from));
-        // The states show only the page. A finding's `differs` identifies its cause, so the values go into a note.
+        // The states show only the page.
         if is_reproduced && difference.kind == traces::STATE && !difference.is_after_instruction {
+            explanation.stores.clone_from(&difference.differs);
             explanation.notes.push(format!("it stores: {}", difference.differs.join(", ")));
         }
         explanation.notes.extend(skipped.map(Difference::masked_note));

@@ -1,16 +1,18 @@
-//! Adds snapshots to a finished QEMU recording by replaying it.
+//! Saves snapshots of a finished QEMU recording by replaying it.
 
 use crate::control::Control;
+use crate::delivery::snapshots::NewSnapshot;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::snapshot::{Captured, read_root};
 use crate::qemu::span::QemuSpan;
-use crate::qemu::stepper;
+use crate::qemu::stepper::{self, Stepper};
 use anyhow::Result;
 use heddle_link::boxed;
 use heddle_proto::qemu::EVENT_COST;
-use heddle_proto::{Body, Event, Hash, QemuEvent};
+use heddle_proto::{Body, Event, Hash, QemuEvent, v1};
 use heddle_qemu::capabilities::Quirk;
 use heddle_store::StoreClient;
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use tokio::runtime::Handle;
 
@@ -21,6 +23,8 @@ const WFI_GAP_MIN: u64 = 32;
 /// The number of candidate icounts to try for each snapshot. Several are needed because QEMU refuses to save
 /// at an icount where async events are queued.
 const ALTERNATIVES: usize = 6;
+/// The number of icounts to try for a temporary snapshot.
+const ATTEMPTS_MAX: usize = 256;
 
 /// Replays `span` and stores up to `count` snapshots of it. Returns the icounts of the new snapshots.
 #[boxed]
@@ -47,24 +51,76 @@ pub async fn index(
     let done = tokio::task::spawn_blocking(move || {
         let mut icounts = vec![];
         let is_cancelled = || control.cancel.load(Ordering::Relaxed);
-        // A span's state matches only if the snapshots at both of its ends treat the flags alike.
-        let has_float_flags = match row.snapshots.first() {
-            Some(first) => {
-                read_root(Hash::from_slice(&first.root)?, &mut span.blocks().clone())?.has_float_flags
-            }
-            // Earlier releases must still be able to replay their own recordings.
-            None => build.capabilities().has(Quirk::LazyFloatFlags) && span.has_output(),
-        };
-        stepper::index(&span, &build, &wanted, has_float_flags, &is_cancelled, |captured: Captured| {
-            let icount = captured.root.position.icount;
-            let event = span.from.event + span.events.partition_point(|event| event.icount <= icount) as u64;
-            runtime.block_on(captured.finish(event).store(&store, id, epoch))?;
-            icounts.push(icount);
+        let has_float_flags = has_float_flags(&span, &build, &row)?;
+        let stepper = Stepper::start(&span, &build, true)?;
+        stepper::index(stepper, &wanted, has_float_flags, &is_cancelled, |captured| {
+            let snapshot = finish(&span, captured);
+            icounts.push(snapshot.row.icount);
+            runtime.block_on(snapshot.store(&store, id, epoch))?;
             Ok(())
         })?;
         anyhow::Ok(icounts)
     });
     done.await?
+}
+
+/// Replays `span`, and returns the first snapshot that QEMU can save from `icount` on, unless the span ends first.
+pub(crate) fn snapshot_from(
+    span: &QemuSpan,
+    build: &QemuBuild,
+    row: &v1::RecordingRow,
+    icount: u64,
+    control: &Control,
+) -> Result<Option<NewSnapshot>> {
+    let mut stepper = Stepper::start(span, build, true)?;
+    if stepper.ensure_savable().is_err() {
+        return Ok(None);
+    }
+    let avoids_wfi = build.capabilities().has(Quirk::CountsPastWfi);
+    let wanted = [icounts_between_events(&span.events, icount..span.to.icount, avoids_wfi)];
+    let is_cancelled = || control.cancel.load(Ordering::Relaxed);
+    let mut snapshot = None;
+    stepper::index(stepper, &wanted, has_float_flags(span, build, row)?, &is_cancelled, |captured| {
+        snapshot = Some(finish(span, captured));
+        Ok(())
+    })?;
+    Ok(snapshot)
+}
+
+/// Returns whether new snapshots must include the floating-point flags. A span's state matches only if the snapshots at both
+/// of its ends treat them alike.
+fn has_float_flags(span: &QemuSpan, build: &QemuBuild, row: &v1::RecordingRow) -> Result<bool> {
+    Ok(match row.snapshots.first() {
+        Some(first) => read_root(Hash::from_slice(&first.root)?, &mut span.blocks().clone())?.has_float_flags,
+        // Earlier releases must still be able to replay their own recordings.
+        None => build.capabilities().has(Quirk::LazyFloatFlags) && span.has_output(),
+    })
+}
+
+fn finish(span: &QemuSpan, captured: Captured) -> NewSnapshot {
+    let icount = captured.root.position.icount;
+    captured.finish(span.from.event + span.events.partition_point(|event| event.icount <= icount) as u64)
+}
+
+/// Returns the first icount of each gap between two events, as far as it lies in `range`. With `avoids_wfi`, skips the short
+/// gaps after the start of the range.
+fn icounts_between_events(events: &[Event], range: Range<u64>, avoids_wfi: bool) -> Vec<u64> {
+    let first = events.partition_point(|event| event.icount < range.start);
+    let starts = events[first..].iter().map(|event| event.icount + 1);
+    let is_free = |(index, icount): &(usize, u64)| {
+        let previous = index.checked_sub(1).map(|previous| &events[previous]);
+        let length_min = if avoids_wfi && *index > first { WFI_GAP_MIN } else { 1 };
+        icount + length_min <= events.get(*index).map_or(range.end, |next| next.icount)
+            && !previous.is_some_and(is_shutdown)
+    };
+    let gaps = (first..).zip([range.start].into_iter().chain(starts));
+    gaps.filter(is_free).map(|(_, icount)| icount).take(ATTEMPTS_MAX).collect()
+}
+
+/// Returns whether no snapshot may lie between this event and the next. QEMU logs a shutdown before it logs the instructions
+/// that led up to the shutdown.
+fn is_shutdown(event: &Event) -> bool {
+    matches!(event.body, Body::Qemu(QemuEvent::Shutdown { .. }))
 }
 
 /// Chooses candidate icounts for `count` snapshots that split the recording into spans of equal replay cost.
@@ -89,10 +145,9 @@ fn choose_icounts(
     let is_free = |at: &usize| {
         let from = events[*at].icount;
         let to = events[at + 1].icount;
-        // Take no snapshot between a shutdown event and the next event. QEMU logs a shutdown before it logs
-        // the instructions that led up to the shutdown.
-        let is_shutdown = matches!(events[*at].body, Body::Qemu(QemuEvent::Shutdown { .. }));
-        to >= from + gap_min && !is_shutdown && !existing.iter().any(|icount| (from..=to).contains(icount))
+        to >= from + gap_min
+            && !is_shutdown(&events[*at])
+            && !existing.iter().any(|icount| (from..=to).contains(icount))
     };
     let gaps: Vec<usize> = (0..events.len().saturating_sub(1)).filter(is_free).collect();
     let Some(last) = events.last() else { return vec![] };
@@ -132,6 +187,16 @@ fn choose_icounts(
 mod tests {
     use super::*;
     use heddle_proto::{AsyncEvent, Role};
+
+    #[test]
+    fn temporary_snapshot_avoids_the_icounts_of_events() {
+        let event = |icount| Event { icount, role: Role::Vcpu, body: Body::Qemu(QemuEvent::Interrupt) };
+        let events = [10, 20, 20, 21, 30].map(event);
+        assert_eq!(icounts_between_events(&events, 15..40, false), [15, 22, 31]);
+        assert_eq!(icounts_between_events(&events, 20..31, false), [22]);
+        assert_eq!(icounts_between_events(&events, 15..99, true), [15, 31]);
+        assert_eq!(icounts_between_events(&[], 5..6, false), [5]);
+    }
 
     #[test]
     fn uses_every_gap_of_a_recording_with_few_events() {

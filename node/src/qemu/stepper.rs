@@ -455,19 +455,17 @@ impl Stepper {
     }
 }
 
-/// Replays `span`, and passes one snapshot to `take` for each entry of `wanted`.
+/// Runs a replay, and passes one snapshot to `take` for each entry of `wanted`.
 ///
 /// Each entry lists candidate icounts, which must be in ascending order and lie between two events. If QEMU
 /// cannot save at a candidate because async events are queued, the next candidate is tried.
 pub fn index(
-    span: &QemuSpan,
-    build: &QemuBuild,
+    mut stepper: Stepper,
     wanted: &[Vec<u64>],
     has_float_flags: bool,
     is_cancelled: &dyn Fn() -> bool,
     mut take: impl FnMut(Captured) -> Result<()>,
 ) -> Result<()> {
-    let mut stepper = Stepper::start(span, build, true)?;
     for alternatives in wanted {
         for icount in alternatives {
             if is_cancelled() {

@@ -5,6 +5,7 @@ use super::task_build::TaskBuild;
 use super::{Worker, console_index, lease_key};
 use crate::backend::{Comparison, Recording, SpanRequest};
 use crate::control::Control;
+use crate::delivery::snapshots::NewSnapshot;
 use crate::error::Inconclusive;
 use crate::{archive, guest};
 use anyhow::{Context, Result, ensure};
@@ -93,6 +94,21 @@ impl Worker {
                     .index(&recording, span_request(task)?, task.snapshots, control)
                     .await?;
                 Ok(TaskResult::Index { snapshots })
+            }
+            (TaskKind::Snapshot, _) => {
+                let (recording, _memory) = self.admit(id).await?;
+                let bounds = span_request(task)?.bounds;
+                match recording.backend().snapshot(&recording, bounds, task.snapshot_icount, control).await? {
+                    Some(NewSnapshot { blocks, row, .. }) => {
+                        self.context
+                            .store
+                            .put_blocks(id, blocks)
+                            .await
+                            .context("cannot store the snapshot")?;
+                        Ok(TaskResult::Snapshot(Some((&row).try_into()?)))
+                    }
+                    None => Ok(TaskResult::Snapshot(None)),
+                }
             }
             (TaskKind::Record, _) => {
                 let (template, _memory) = self.admit(id).await?;

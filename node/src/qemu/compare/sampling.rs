@@ -14,7 +14,7 @@ use crate::qemu::registers::{diff_registers, linear_pc, without_resume_flag};
 use crate::qemu::saved_fields::take_unshared_fields;
 use crate::qemu::snapshot::Captured;
 use crate::qemu::snapshot::difference::{
-    Difference, difference, omitted_differences, page_hashes, shared_difference,
+    Difference, abridge, difference, omitted_differences, page_hashes, shared_difference,
 };
 use crate::qemu::span::{Overlay, QemuSpan};
 use crate::qemu::stepper::{Reached, Stepper};
@@ -333,8 +333,17 @@ impl<'a> Sampler<'a> {
             (Reached::Target, Reached::Target) => {
                 differs.extend(differing_registers(self.a, self.b, x, &mut y)?);
                 if let Some((p, q)) = capture_both(x, &mut y)? {
-                    let (effects, copies) = classify_differences(self.a, self.b, &p, &q, &self.inputs)?;
-                    differs.extend(effects.lines(LINES_MAX));
+                    let Classified { effects, pages, copies } =
+                        classify_differences(self.a, self.b, &p, &q, &self.inputs)?;
+                    differs.extend(effects.lines(usize::MAX));
+                    let long = Vec::from_iter(
+                        effects.fields.iter().filter_map(|(path, ..)| effects.long_fields.get(path)),
+                    );
+                    differs.extend((!long.is_empty()).then(|| "and further bytes of these fields".into()));
+                    let disks = effects.disks.iter().filter_map(|disk| q.root.leaves.get(disk));
+                    let contents = long.into_iter().chain(disks).chain(&pages).flat_map(|hash| hash.0);
+                    finding.contents =
+                        Some(Hash::of(&Vec::from_iter(differs.concat().bytes().chain(contents))));
                     finding.inputs.extend(copies.into_iter().take(LINES_MAX));
                 }
                 STATE
@@ -354,7 +363,7 @@ impl<'a> Sampler<'a> {
             }
             (Reached::Exited(stderr), _) => bail!("QEMU exited while replaying the baseline: {stderr}"),
         };
-        differs.truncate(LINES_MAX);
+        *differs = abridge(std::mem::take(differs), LINES_MAX);
         finding.kind = kind.into();
         self.count(x, &y);
         Ok(report)
@@ -478,18 +487,27 @@ fn is_state_equal(a: &Side, b: &Side, x: &mut Stepper, y: &mut Stepper, inputs: 
 
 fn are_equal(a: &Side, b: &Side, x: &Captured, y: &Captured, inputs: &Inputs) -> Result<bool> {
     let is_same = x.digest() == y.digest() && omitted_differences(&x.root, &y.root).is_empty();
-    Ok(is_same || classify_differences(a, b, x, y, inputs)?.0.is_empty())
+    Ok(is_same || classify_differences(a, b, x, y, inputs)?.effects.is_empty())
 }
 
-/// Compares two snapshots. Returns two lists: the differences in the guest's behaviour, and the RAM pages
-/// that differ only because they hold a copy of a replaced input file.
+/// The differences between two snapshots.
+struct Classified {
+    /// The differences in the guest's behaviour.
+    effects: Difference,
+    /// The hashes of the candidate's pages among those.
+    pages: Vec<Hash>,
+    /// The RAM pages that differ only because they hold a copy of a replaced input file.
+    copies: Vec<String>,
+}
+
 fn classify_differences(
     a: &Side,
     b: &Side,
     x: &Captured,
     y: &Captured,
     inputs: &Inputs,
-) -> Result<(Difference, Vec<String>)> {
+) -> Result<Classified> {
+    let mut pages = vec![];
     let mut copies = vec![];
     let mut effects = vec![];
     let mut found = compare_pages(a, b, x, y, |(block, address), p, q| {
@@ -497,6 +515,7 @@ fn classify_differences(
             copies.push(format!("page {block} {address:#x}"));
         } else {
             effects.push((block.clone(), *address));
+            pages.push(Hash::of(q));
         }
         effects.len() <= EFFECTS_MAX
     })?;
@@ -506,7 +525,7 @@ fn classify_differences(
     }
     found.fields.retain(|(path, ..)| !inputs.fields.contains(path));
     tracing::debug!(differences = ?found.lines(usize::MAX), "compared two replays");
-    Ok((found, copies))
+    Ok(Classified { effects: found, pages, copies })
 }
 
 /// Compares two snapshots. Passes the RAM block, the address and both contents of each differing page to

@@ -33,6 +33,7 @@ struct Sequence {
 /// An action that is wrong, missing or extra.
 pub(super) struct Mismatch {
     pub(super) icount: u64,
+    pub(super) device: String,
     pub(super) expected: Side,
     pub(super) found: Side,
     /// Whether the action is wrong or extra, and not missing. It then takes precedence over another divergence at its icount.
@@ -156,6 +157,7 @@ impl Sequence {
         };
         Some(Mismatch {
             icount,
+            device: found.or(expected)?.place(),
             expected: describe(expected, found)?,
             found: describe(found, expected)?,
             is_in_replay: found.is_some(),

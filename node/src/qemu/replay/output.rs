@@ -161,6 +161,7 @@ impl OutputCheck {
             last_good: logged.last_good,
             pc: 0,
             hart: None,
+            device: None,
         }))
     }
 

@@ -272,7 +272,7 @@ impl<'a> Tracer<'a> {
 
     /// Returns the divergence for an action. Its event is the first one at its icount or later.
     pub(super) fn action_divergence(&self, mismatch: Mismatch) -> Box<Divergence> {
-        let Mismatch { icount, expected, found, .. } = mismatch;
+        let Mismatch { icount, device, expected, found, .. } = mismatch;
         let first = self.parts.front().map_or(self.from.event, |part| part.first_event);
         let mut position = Position { icount, event: first };
         let mut last_good = self.from;
@@ -293,6 +293,7 @@ impl<'a> Tracer<'a> {
             last_good,
             pc: 0,
             hart: None,
+            device: Some(device),
         })
     }
 
@@ -314,7 +315,7 @@ impl<'a> Tracer<'a> {
         };
         // At the end of the feed, `position` is that of the last event, which may itself have been good.
         let last_good = Position { event: self.last_good.event.min(position.event), ..self.last_good };
-        Box::new(Divergence { kind, position, expected, found, last_good, pc, hart: None })
+        Box::new(Divergence { kind, position, expected, found, last_good, pc, hart: None, device: None })
     }
 
     fn pass_event(&mut self) {

@@ -276,16 +276,20 @@ impl Judge<'_, '_> {
         Ok(Some(self.tracer.divergence(kind, Side { what, role: None, icount }, 0)))
     }
 
-    /// Returns whether a QEMU other than the recording's has crashed. If a snapshot may be at fault instead, the replay is
-    /// first repeated from power-on. Another release may never get here from there.
+    /// Returns whether a QEMU other than the recording's has crashed. Another release may also abort because it rejects a
+    /// snapshot, so that counts only once its guest has passed an event.
     fn is_crash_of_candidate(&self, code: u16) -> bool {
         let manifest = &self.span.manifest;
-        let has_resumed =
-            self.span.adaptation(self.build).is_some() && self.tracer.icount > self.span.from.icount;
-        CRASH_SIGNALS.contains(&(i32::from(code) - 128))
+        let signal = i32::from(code) - 128;
+        let may_be_rejection = signal == libc::SIGABRT
+            && self.span.adaptation(self.build).is_some()
+            && self.span.start.is_some()
+            && !manifest.is_tail
+            && self.tracer.icount <= self.span.from.icount;
+        CRASH_SIGNALS.contains(&signal)
             && !self.build.has_name(&manifest.build)
             && self.span.plugin.is_none()
-            && (self.span.start.is_none() || manifest.is_tail || has_resumed)
+            && !may_be_rejection
     }
 
     fn compare_exit_code(&mut self, found: u16) -> Difference {
@@ -357,7 +361,16 @@ impl Judge<'_, '_> {
         let [expected, found] =
             [expected, found].map(|what| Side { what, role: None, icount: position.icount });
         let last_good = self.tracer.last_good;
-        Some(Box::new(Divergence { kind, position, expected, found, last_good, pc: 0, hart: None }))
+        Some(Box::new(Divergence {
+            kind,
+            position,
+            expected,
+            found,
+            last_good,
+            pc: 0,
+            hart: None,
+            device: None,
+        }))
     }
 
     fn into_verdict(self, divergence: Difference) -> Result<(Verdict, Produced)> {

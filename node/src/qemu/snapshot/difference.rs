@@ -6,6 +6,7 @@ use heddle_proto::Hash;
 use heddle_qemu::adaptation::fields::{DifferingField, Fields, differing_fields};
 use heddle_qemu::vmstate::{self, Naming, PAGE, VmState, WithoutRam};
 use heddle_replay_engine::page_tree::{BlockSource, PageTree};
+use std::collections::BTreeMap;
 
 /// The size of the largest field whose value is shown in full.
 const SHOWN_BYTES: usize = 8;
@@ -31,12 +32,24 @@ pub struct Difference {
     pub pages: Vec<(String, u64)>,
     /// The disks whose clusters differ.
     pub disks: Vec<String>,
+    /// The hash of the second value of each field that differs in more bytes than `fields` shows, by path.
+    pub long_fields: BTreeMap<String, Hash>,
 }
 
 impl Difference {
     /// Returns whether the snapshots are equal.
     pub fn is_empty(&self) -> bool {
         self.fields.is_empty() && self.pages.is_empty() && self.disks.is_empty()
+    }
+
+    fn add_field(&mut self, path: String, a: Option<&Vec<u8>>, b: Option<&Vec<u8>>) {
+        if let Some((a, b)) = a.zip(b) {
+            let rest = a.iter().zip(b).take_while(|(x, y)| x == y).count() + SHOWN_BYTES;
+            if a.get(rest..) != b.get(rest..) {
+                self.long_fields.insert(path.clone(), Hash::of(b));
+            }
+        }
+        self.fields.push((path, format_value(a, b), format_value(b, a)));
     }
 
     /// Formats the first `limit` differences, one per line, followed by a count of any others.
@@ -135,7 +148,7 @@ pub fn difference(a: &Root, b: &Root, source: &mut dyn BlockSource) -> Result<Di
             let x = x.get(path);
             let y = y.get(path);
             if x != y {
-                found.fields.push((path.clone(), format_value(x, y), format_value(y, x)));
+                found.add_field(path.clone(), x, y);
             }
         }
         found.fields.extend(missing_blocks);
@@ -176,12 +189,13 @@ pub(crate) fn shared_difference(
     let mut found = storage_difference(a, b, source)?;
     found.pages.retain(|(block, _)| !block.starts_with(FIRMWARE_TABLES));
     let differing = differing_fields(indexed_fields(a, source)?, indexed_fields(b, source)?, initial);
-    let line = |DifferingField { path, values: [x, y] }| {
-        (path, format_value(x.as_ref(), y.as_ref()), format_value(y.as_ref(), x.as_ref()))
-    };
+    found.fields.clear();
+    for DifferingField { path, values: [x, y] } in differing {
+        found.add_field(path, x.as_ref(), y.as_ref());
+    }
     // Releases differ in when they arm a timer that cannot interrupt. The timers' registers are among the fields.
     let omitted = omitted_differences(a, b).into_iter().filter(|(path, ..)| !path.starts_with(DEADLINE));
-    found.fields = differing.into_iter().map(line).chain(omitted).collect();
+    found.fields.extend(omitted);
     Ok(found)
 }
 
@@ -228,6 +242,18 @@ fn format_value(value: Option<&Vec<u8>>, other: Option<&Vec<u8>>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn notes_a_field_that_differs_beyond_the_shown_bytes() {
+        for (second, is_long) in [(17, false), (18, true)] {
+            let mut value = vec![0; 32];
+            value[10] = 1;
+            value[second] = 1;
+            let mut found = Difference::default();
+            found.add_field("blk#virtio".into(), Some(&vec![0; 32]), Some(&value));
+            assert_eq!(found.long_fields.contains_key("blk#virtio"), is_long);
+        }
+    }
 
     #[test]
     fn any_difference_besides_a_whole_vlan_filter_counts() {
