@@ -94,7 +94,7 @@ pub enum NotRetryable {
 /// Returns the plan of a new batch that performs the same operation as `old`, with the same waivers. Only the scheduling
 /// options of `work` are used.
 pub fn retry_plan(old: &v1::BatchRow, work: &Work) -> Result<v1::BatchPlan, NotRetryable> {
-    let v1::BatchPlan { id, kind, snapshots, spans, guest, waived, .. } =
+    let v1::BatchPlan { id, kind, snapshots, spans, guest, waived, min_compared_ppm, .. } =
         old.plan.clone().unwrap_or_default();
     if !is_over(old) {
         return Err(NotRetryable::Running(id));
@@ -109,7 +109,15 @@ pub fn retry_plan(old: &v1::BatchRow, work: &Work) -> Result<v1::BatchPlan, NotR
     {
         return Err(NotRetryable::GuestDeleted(id));
     }
-    Ok(v1::BatchPlan { kind, snapshots, spans, guest, waived, ..work.batch_plan(format!("batch={id}")) })
+    Ok(v1::BatchPlan {
+        kind,
+        snapshots,
+        spans,
+        guest,
+        waived,
+        min_compared_ppm,
+        ..work.batch_plan(format!("batch={id}"))
+    })
 }
 
 /// Returns the id of a batch's job. Jobs are numbered from 0.

@@ -33,16 +33,6 @@ pub enum Error {
     /// No batch has this id.
     #[error("no batch {0:?}; run `heddle get batches` to list them")]
     BatchNotFound(String),
-    /// The coordinator is too old to compute or accept findings.
-    #[error(
-        "cannot {action} the findings of {batch}: the coordinator runs release 0.5.0 or older; upgrade the coordinator"
-    )]
-    FindingsUnsupported {
-        /// The operation that failed, as a verb such as "accept".
-        action: &'static str,
-        /// The id of the batch.
-        batch: String,
-    },
     /// A batch has no stored findings to accept. The text is the coordinator's explanation.
     #[error("{0}")]
     FindingsNotStored(String),

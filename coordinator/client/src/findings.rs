@@ -21,27 +21,21 @@ pub struct Findings {
     pub ignores_accepted: bool,
 }
 
-/// Returns the findings of a batch, or `None` if the coordinator is too old to compute findings.
-pub async fn fetch(coordinator: &Connection, batch: &str) -> Result<Option<Findings>> {
+/// Returns the findings of a batch.
+pub async fn fetch(coordinator: &Connection, batch: &str) -> Result<Findings> {
     let coordinator = coordinator.clone().max_decoding_message_size(REPLY_BYTES_MAX);
     let request = v1::FindingsRequest { batch: batch.into() };
     let send = || async { coordinator.clone().findings(request.clone()).await.map_err(Error::Coordinator) };
-    let reply = match retry(backoff(), is_transient, send).await {
-        Err(Error::Coordinator(status)) if is_unknown_method(&status) => return Ok(None),
-        result => result?.into_inner(),
-    };
+    let reply = retry(backoff(), is_transient, send).await?.into_inner();
     let list = serde_json::from_slice(&reply.findings)
         .map_err(|error| Error::InvalidFindings { batch: batch.into(), error })?;
-    Ok(Some(Findings { list, is_final: reply.is_final, ignores_accepted: reply.ignores_accepted }))
+    Ok(Findings { list, is_final: reply.is_final, ignores_accepted: reply.ignores_accepted })
 }
 
 /// Accepts the findings of a batch, or withdraws the acceptance if `undo` is set. Returns the number of findings.
 pub async fn accept(coordinator: &Connection, batch: &str, undo: bool) -> Result<u32> {
     match coordinator.clone().accept_findings(v1::AcceptFindingsRequest { batch: batch.into(), undo }).await {
         Ok(reply) => Ok(reply.into_inner().findings),
-        Err(status) if is_unknown_method(&status) => {
-            Err(Error::FindingsUnsupported { action: "accept", batch: batch.into() })
-        }
         Err(status) if status.code() == Code::FailedPrecondition => {
             Err(Error::FindingsNotStored(status.message().into()))
         }

@@ -3,7 +3,7 @@
 use crate::Recording;
 use bytes::Bytes;
 use heddle_proto::archive::{ARCHIVER, ArchiveStep, MAINTAINER, Maintenance};
-use heddle_proto::finding::ReplayOptions;
+use heddle_proto::finding::{ReplayOptions, Share};
 use heddle_proto::run::{RunPlan, files_key};
 use heddle_proto::verdict::{Overrides, Waivers};
 use heddle_proto::wire::{JobKind, RecordingState};
@@ -64,12 +64,22 @@ pub struct Work {
     pub max_failures: u32,
     /// For a replay or hunt, the comparisons that a candidate emulator may lack and still match, if they are impossible.
     pub waived: Waivers,
+    /// For a replay on a candidate emulator, the share of each recording's instructions that must be compared.
+    pub min_compared: Share,
 }
 
 impl Work {
     /// Creates work with no user, the default priority, no limits and no waivers.
     pub fn new(spec: JobSpec) -> Work {
-        Work { spec, user: String::new(), priority: 0, slots: 0, max_failures: 0, waived: Waivers::default() }
+        Work {
+            spec,
+            user: String::new(),
+            priority: 0,
+            slots: 0,
+            max_failures: 0,
+            waived: Waivers::default(),
+            min_compared: Share::ALL,
+        }
     }
 
     /// Returns a request to perform the work on one recording.
@@ -85,6 +95,7 @@ impl Work {
             user: self.user.clone(),
             priority: self.priority,
             waived: self.waived.to_wire(),
+            min_compared_ppm: self.min_compared.to_wire(),
             ..Default::default()
         };
         let batch_of_one =
@@ -97,7 +108,7 @@ impl Work {
         match &self.spec {
             JobSpec::Replay { spans } if is_limited && *spans > self.slots => {
                 let mut plan = self.batch_plan(recording.manifest.name.clone());
-                ReplayOptions { hunts: 0 }.write_to(&mut plan);
+                ReplayOptions { hunts: 0, restarts: 0 }.write_to(&mut plan);
                 return Request::Batch(plan, vec![Entry::new(recording, against)]);
             }
             JobSpec::Hunt { overrides } if is_limited && overrides.is_empty() => {
@@ -127,6 +138,7 @@ impl Work {
             slots: self.slots,
             failures: self.max_failures,
             waived: self.waived.to_wire(),
+            min_compared_ppm: self.min_compared.to_wire(),
             ..Default::default()
         };
         match &self.spec {

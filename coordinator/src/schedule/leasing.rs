@@ -396,6 +396,7 @@ fn message(job: &Job, index: u32, epoch: u64) -> v1::Task {
         index,
         attempt: task.backup.as_ref().map_or(task.attempt, |backup| backup.attempt),
         kind: match task.work {
+            _ if task.snapshot_icount.is_some() => TaskKind::Snapshot,
             Work::Replay => TaskKind::Replay,
             Work::Index => TaskKind::Index,
             Work::Record => TaskKind::Record,
@@ -412,6 +413,7 @@ fn message(job: &Job, index: u32, epoch: u64) -> v1::Task {
         every_instruction: task.work == Work::Trace,
         side_b: if task.is_baseline { Default::default() } else { job.side_b.clone().into() },
         snapshots: job.snapshots,
+        snapshot_icount: task.snapshot_icount.unwrap_or(0),
         guest: Default::default(),
         traceparent: String::new(),
     }

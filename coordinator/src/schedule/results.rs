@@ -120,6 +120,10 @@ impl Scheduler {
         {
             return false;
         }
+        // A task that has saved its snapshot becomes a replay, and the report may arrive again.
+        if matches!(result, Ok(TaskResult::Snapshot(_))) && task.snapshot_icount.is_none() {
+            return false;
+        }
         if task.has_ended() {
             return self.handle_late_report(report, result.ok());
         }
@@ -136,6 +140,7 @@ impl Scheduler {
             Ok(TaskResult::Replay(verdict))
                 if needs_snapshot_check
                     && task.retry_from_power_on(&verdict, &report.node, report.elapsed_us) => {}
+            Ok(TaskResult::Snapshot(saved)) => task.continue_from_snapshot(saved),
             Ok(mut result) => {
                 // If the batch does not keep this passing run, schedule its recording for deletion. Do this
                 // only here, where the run's report is accepted. If this coordinator deleted the recording of

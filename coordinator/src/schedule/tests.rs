@@ -31,6 +31,9 @@ fn scheduler_for_build(build: &str, kind: JobKind, spans: u64) -> Scheduler {
         build: build.into(),
         against: build.into(),
         waived: Default::default(),
+        min_compared: Default::default(),
+        from_icount: 0,
+        until: None,
         side_b: vec![],
         snapshots: 0,
         state: JobState::Running,
@@ -91,6 +94,7 @@ fn diverged_at(event: u64) -> Verdict {
         last_good: Position::default(),
         pc: 0,
         hart: None,
+        device: None,
     };
     Verdict { outcome: Outcome::Diverged(Box::new(divergence)), ..verdict(1) }
 }

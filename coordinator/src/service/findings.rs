@@ -2,41 +2,93 @@
 
 use super::commits::Commits;
 use super::jobs::Jobs;
-use super::rows::job_row;
 use super::scope::{Scope, in_scope, may_see_batch, out_of_scope, read_scope};
 use super::store_unavailable;
 use super::stored::{batch_row, stored_results};
 use super::stored_notes::{NOTE_BYTES_MAX, read_row, row_key};
 use super::stored_recordings::read_recordings;
-use crate::findings::{Analysis, Baseline, Hunt, Replay};
-use crate::work::job::Job;
-use crate::work::summary::found_no_divergence;
+use crate::findings::{Analysis, Baseline, Diverged, Found, Hunted, Replay};
+use crate::work::job::{Job, Task};
+use crate::work::summary::{found_no_divergence, judgement};
 use heddle_coordinator_client::Recording;
 use heddle_link::caller::Caller;
-use heddle_proto::finding::{Finding, ReplayOptions};
-use heddle_proto::report::{HuntResult, JobResult, ReplayReport};
+use heddle_proto::finding::{Finding, ReplayOptions, Share};
 use heddle_proto::v1;
 use heddle_proto::wire::{BatchState, JobKind, JobOutcome, JobState, notes};
 use heddle_store::StoreClient;
-use std::collections::HashSet;
+use std::ops::Range;
 use std::sync::Arc;
 use tonic::Status;
 
-/// Returns the id of the job that hunts in the span of a replay that starts at `from_icount`. The id cannot collide with
-/// a client's job id, because it contains underscores, which clients may not use.
-pub(super) fn hunt_id(replay_job: &str, from_icount: u64) -> String {
-    format!("hunt_{}_{from_icount}", replay_job.replace('.', "_"))
+/// Returns the result of a hunt's job, which may be missing or still running.
+pub(super) fn hunted(job: Option<Job>) -> Hunted {
+    let Some(job) = job.filter(|job| job.state != JobState::Running) else { return Hunted::Failed };
+    let from = job.first_compared().unwrap_or(0);
+    // The recording's own emulator has diverged from the temporary snapshot too.
+    if job.until.is_some() && from < job.from_icount && job.tasks.iter().any(Task::is_replaced) {
+        return Hunted::NoStart;
+    }
+    if let Some(mut diverged) = job.diverged_span().and_then(|task| diverged(task, u64::MAX)) {
+        diverged.span.start = from;
+        let result = job.hunt_result().cloned();
+        return Hunted::Diverged(Box::new(Found {
+            diverged,
+            result,
+            explanation: job.explanation().cloned(),
+        }));
+    }
+    let is_unadaptable = judgement(&job).is_some_and(|judgement| judgement.is_unadaptable());
+    match () {
+        () if job.outcome == JobOutcome::Match => Hunted::Matched { from },
+        // A missing comparison keeps the replay itself from passing too.
+        () if found_no_divergence(&job) && job.until.is_none() => Hunted::Matched { from },
+        () if job.has_no_start() || is_unadaptable => Hunted::NoStart,
+        () => Hunted::Failed,
+    }
 }
 
-/// Adds the result of a hunt's job to the analysis, unless the job is still running or has failed.
-pub(super) fn apply_hunt(analysis: &mut Analysis, hunt: &Hunt, job: Option<Job>) {
-    if job.as_ref().is_some_and(found_no_divergence) {
-        analysis.apply_hunt(hunt, JobOutcome::Match, &HuntResult::default());
-    } else if let Some(Job { result: JobResult::Hunt { hunted, .. }, outcome, .. }) = job
-        && let Ok(outcome) = outcome.parse()
-    {
-        analysis.apply_hunt(hunt, outcome, &hunted);
+/// Returns the instruction counts of a span that has a verdict, in a recording that ends at `end`.
+fn icounts(task: &Task, end: u64) -> Option<Range<u64>> {
+    Some(task.verdict()?.from.icount..if task.span.to_event == 0 { end } else { task.span.to_icount })
+}
+
+fn diverged(task: &Task, end: u64) -> Option<Diverged> {
+    let verdict = task.verdict()?;
+    Some(Diverged {
+        span: icounts(task, end)?,
+        divergence: verdict.divergence()?.clone(),
+        digest: verdict.digest,
+    })
+}
+
+/// Describes a replay that has diverged. `recording` is `None` if it has been deleted.
+fn to_replay(job: Job, recording: Option<Recording>) -> Replay {
+    let (name, all) = match recording {
+        Some(Recording { row, manifest }) => {
+            let all = manifest.first_icount(&row.snapshots)..row.committed_icount;
+            (manifest.name, all)
+        }
+        None => {
+            let ends = job.tasks.iter().map(|task| task.span.extended_to_power_on().instructions);
+            (job.recording.short(), 0..ends.max().unwrap_or(0))
+        }
+    };
+    let matched = job.tasks.iter().filter(|task| task.is_match() == Some(true));
+    Replay {
+        matched: matched.filter_map(|task| icounts(task, all.end)).collect(),
+        diverged: job.tasks.iter().filter_map(|task| diverged(task, all.end)).collect(),
+        job: job.id,
+        recording: job.recording,
+        name,
+        icounts: all,
+        build: job.build,
+        against: job.against,
     }
+}
+
+/// Returns the share of each recording that a batch must compare.
+fn min_compared(plan: &v1::BatchPlan) -> Share {
+    Share::from_wire(plan.min_compared_ppm).unwrap_or_default()
 }
 
 fn to_json(findings: &[Finding]) -> Vec<u8> {
@@ -65,69 +117,46 @@ impl Findings {
     }
 
     /// Stores the findings of a batch whose hunts have ended.
-    pub(super) async fn store(&self, batch: &str, analysis: &Analysis) -> Result<(), Status> {
+    pub(super) async fn store(&self, plan: &v1::BatchPlan, analysis: &Analysis) -> Result<(), Status> {
         // If the findings are too large to store as a note, they are recomputed from the batch's jobs on each
         // request.
-        match to_note(&analysis.findings()) {
-            Some(note) => self.commits.put_row(row_key(&notes::findings(batch)), Some(note)).await,
+        match to_note(&analysis.findings(min_compared(plan))) {
+            Some(note) => self.commits.put_row(row_key(&notes::findings(&plan.id)), Some(note)).await,
             None => Ok(()),
         }
     }
 
     /// Starts an analysis of the batch's stored results, leaving out the recordings that are not in `scope`.
     pub(super) async fn analyze(&self, row: &v1::BatchRow, scope: &Scope) -> Result<Analysis, Status> {
-        let mut replays = match &row.plan {
-            Some(plan) if plan.kind == JobKind::Replay => self.stored_replays(&plan.id, scope).await?,
-            _ => vec![],
-        };
-        let diverged = replays.iter().enumerate().filter(|(_, replay)| !replay.divergences.is_empty());
-        let diverged = diverged.map(|(index, replay)| (index, replay.recording)).collect();
-        read_recordings(&self.store, diverged, |index: usize, recording| {
-            if let Some(Recording { row, manifest }) = recording {
-                (replays[index].name, replays[index].instructions) = (manifest.name, row.committed_icount);
-            }
+        let plan = row.plan.clone().unwrap_or_default();
+        let jobs =
+            if plan.kind == JobKind::Replay { self.diverged_jobs(&plan.id, scope).await? } else { vec![] };
+        let mut replays = vec![];
+        let ids = Vec::from_iter(jobs.iter().map(|job| job.recording));
+        read_recordings(&self.store, jobs.into_iter().zip(ids).collect(), |job, recording| {
+            replays.push(to_replay(job, recording));
             Ok(())
         })
         .await?;
         // Accepted findings cover all recordings of the cluster. Do not use them if the batch's submitter may
         // access only recordings with certain labels.
         let baseline = if row.only.is_empty() { self.baseline().await? } else { Baseline::default() };
-        Ok(Analysis::new(replays, &baseline))
+        Ok(Analysis::new(replays, baseline, ReplayOptions::from_plan(&plan)))
     }
 
-    /// Returns all replays of the batch that diverged. Also returns one replay that did not, if there is one,
-    /// for each combination of the build that recorded and the build that replayed.
-    async fn stored_replays(&self, batch: &str, scope: &Scope) -> Result<Vec<Replay>, Status> {
-        let mut replays = vec![];
-        let mut matched_builds = HashSet::new();
+    /// Returns the replays of a batch that diverged.
+    async fn diverged_jobs(&self, batch: &str, scope: &Scope) -> Result<Vec<Job>, Status> {
+        let mut diverged = vec![];
         let mut next_row = 0;
         loop {
             let rows = stored_results(&self.store, batch, next_row).await?;
-            let Some((last, _)) = rows.last() else { return Ok(replays) };
+            let Some((last, _)) = rows.last() else { return Ok(diverged) };
             next_row = last + 1;
             let jobs = rows.into_iter().flat_map(|(_, jobs)| jobs).flatten();
-            for job in jobs.filter(|job| in_scope(scope, job.recording)) {
-                let is_wanted = match found_no_divergence(&job) {
-                    true => matched_builds.insert((job.build.clone(), job.against.clone())),
-                    false => job.state == JobState::Done,
-                };
-                if !is_wanted {
-                    continue;
-                }
-                let Ok(report) = ReplayReport::from_job(&job_row(&job), 0.0) else { continue };
-                replays.push(Replay {
-                    job: job.id,
-                    recording: job.recording,
-                    // The name and length are placeholders, which are replaced later unless the recording has
-                    // been deleted.
-                    name: job.recording.short(),
-                    instructions: 0,
-                    build: job.build,
-                    against: job.against,
-                    divergences: Replay::divergences_in(&report),
-                    digests: Replay::digests_in(&report),
-                });
-            }
+            diverged.extend(jobs.filter(|job| {
+                let has_divergence = job.tasks.iter().any(|task| task.is_match() == Some(false));
+                job.state == JobState::Done && has_divergence && in_scope(scope, job.recording)
+            }));
         }
     }
 
@@ -153,12 +182,10 @@ impl Findings {
     /// Computes findings from the results and hunts that a batch has so far. Starts no hunt and stores nothing.
     async fn compute_findings(&self, row: &v1::BatchRow, scope: &Scope) -> Result<Vec<Finding>, Status> {
         let mut analysis = self.analyze(row, scope).await?;
-        let options = row.plan.as_ref().map(ReplayOptions::from_plan).unwrap_or_default();
-        for hunt in analysis.hunts(options.hunts) {
-            let job = self.jobs.job(&hunt_id(&hunt.replay_job, hunt.from_icount)).await?;
-            apply_hunt(&mut analysis, &hunt, job);
+        while let Some(hunt) = analysis.next_hunt() {
+            analysis.apply_hunt(&hunt, hunted(self.jobs.job(&hunt.job).await?));
         }
-        Ok(analysis.findings())
+        Ok(analysis.findings(row.plan.as_ref().map(min_compared).unwrap_or_default()))
     }
 
     /// Returns the findings of a batch as the caller may see them, and whether the batch has ended.
@@ -232,13 +259,18 @@ impl Findings {
             let findings = serde_json::from_slice::<Vec<Finding>>(&note).map_or(0, |findings| findings.len());
             return Ok(v1::AcceptFindingsReply { findings: findings as u32 });
         }
-        let (findings, is_final) = self.findings_for(caller, batch).await?;
+        let (mut findings, is_final) = self.findings_for(caller, batch).await?;
         if !is_final {
             return Err(Status::failed_precondition(format!(
                 "{batch} has not ended: run `heddle wait {batch}` first"
             )));
         }
         if !request.undo && !findings.is_empty() {
+            // An acceptance does not need these, and must fit into one note.
+            findings
+                .iter_mut()
+                .flat_map(|finding| &mut finding.occurrences)
+                .for_each(|one| one.coverage = None);
             let note = to_note(&findings).ok_or_else(|| {
                 Status::invalid_argument(format!(
                     "cannot accept the findings of {batch}: they exceed {NOTE_BYTES_MAX} bytes; replay fewer recordings"

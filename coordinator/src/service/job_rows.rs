@@ -148,6 +148,7 @@ mod tests {
             user: String::new(),
             priority: 0,
             waived: Default::default(),
+            min_compared: Default::default(),
         };
         Job::new("j".into(), &submission, Target::default(), vec![task(); spans], 1)
     }

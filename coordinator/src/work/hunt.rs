@@ -11,6 +11,8 @@
 //! all spans match, same build:   spans -> done
 //! ```
 //!
+//! A hunt that starts between two snapshots first has the recorded build save a temporary one there.
+//!
 //! Narrowing compares the states of both emulators at ever shorter intervals. Tracing compares hashes of the
 //! registers' history, because a difference can disappear before a span ends. Such a difference is
 //! reported as `masked`, with the icount from which the states are equal again.
@@ -18,9 +20,10 @@
 use crate::work::job::{Job, JobKind, Span, Task, TaskState, Work};
 use crate::work::replay;
 use heddle_proto::qemu::BUILD_PREFIX;
-use heddle_proto::report::{Conclusion, HuntResult, JobResult, Judgement, Repeated};
+use heddle_proto::report::{Conclusion, Explanation, HuntResult, JobResult, Judgement, Repeated};
+use heddle_proto::units::grouped;
 use heddle_proto::verdict::{Finding, TaskResult};
-use heddle_proto::wire::Phase;
+use heddle_proto::wire::{JobOutcome, Phase};
 use heddle_proto::{Divergence, DivergenceKind};
 
 /// The finding kind for two runs that differ only in the replaced input files themselves.
@@ -95,6 +98,10 @@ pub fn advance(job: &mut Job) {
 }
 
 fn after_spans(job: &mut Job) {
+    if job.has_no_start() {
+        let reason = "the recording's own emulator cannot save a snapshot between that position and the end";
+        return replay::conclude(job, Judgement::new(Conclusion::Inconclusive, reason));
+    }
     let all_ended = tasks_in_phase(job, Phase::Spans).all(|(_, task)| task.has_ended());
     match first_diverged(job) {
         Some(bad) => {
@@ -104,7 +111,7 @@ fn after_spans(job: &mut Job) {
             }
             if job.is_unchanged() || job.is_qemu() { confirm(job) } else { narrow(job, bad) }
         }
-        None if all_ended && job.is_unchanged() => finish(job, None),
+        None if all_ended && (job.is_unchanged() || job.until.is_some()) => finish(job, None),
         None if all_ended => {
             let spans = traced_spans(job);
             job.tasks.extend(spans.into_iter().map(|span| Task::new(Work::Trace, Phase::Tracing, span)));
@@ -122,10 +129,7 @@ fn traced_spans(job: &Job) -> Vec<Span> {
         let span = task.planned_span.as_deref().unwrap_or(&task.span);
         match spans.last_mut() {
             Some(last) if !job.is_qemu() && last.instructions < TRACED_INSTRUCTIONS_MIN => {
-                last.to_icount = span.to_icount;
-                last.to_event = span.to_event;
-                last.to_digest.clone_from(&span.to_digest);
-                last.instructions += span.instructions;
+                *last = std::mem::take(last).joined(span.clone());
             }
             _ => spans.push(span.clone()),
         }
@@ -220,7 +224,16 @@ fn finish(job: &mut Job, judgement: Option<Judgement>) {
     job.result =
         JobResult::Hunt { spans: tasks_in_phase(job, Phase::Spans).count(), hunted: Box::new(hunted) };
     let judgement = match judgement {
-        _ if !is_found => Conclusion::Match.into(),
+        _ if !is_found => {
+            let start = job.first_compared().filter(|start| *start > job.from_icount && job.from_icount > 0);
+            let reason = start.map(|start| {
+                format!(
+                    "the comparison started only at icount {}, where the first snapshot was possible",
+                    grouped(start)
+                )
+            });
+            Judgement { conclusion: Conclusion::Match, reason }
+        }
         Some(judgement) => judgement,
         None => Conclusion::Diverged.into(),
     };
@@ -240,7 +253,13 @@ fn instructions(task: &Task) -> u64 {
     match &task.result {
         Some(TaskResult::Replay(verdict)) => verdict.instructions,
         Some(TaskResult::Lockstep { replayed_instructions, .. }) => *replayed_instructions,
-        Some(TaskResult::Index { .. } | TaskResult::Recorded(_) | TaskResult::Archived(_)) | None => 0,
+        Some(
+            TaskResult::Index { .. }
+            | TaskResult::Snapshot(_)
+            | TaskResult::Recorded(_)
+            | TaskResult::Archived(_),
+        )
+        | None => 0,
     }
 }
 
@@ -252,4 +271,39 @@ fn repeated(job: &Job, bad: usize) -> Option<Repeated> {
     let second = again.verdict()?;
     let is_same = first.divergence() == second.divergence() && first.digest == second.digest;
     Some(Repeated { first: job.tasks[bad].node.clone(), node: again.node.clone(), same: is_same })
+}
+
+impl Job {
+    /// Returns whether the job is a hunt that could not save the temporary snapshot for its only span.
+    pub fn has_no_start(&self) -> bool {
+        self.tasks.iter().all(|task| task.is_merged)
+    }
+
+    /// Returns the icount from which a hunt has compared the spans up to its first divergence.
+    pub fn first_compared(&self) -> Option<u64> {
+        let spans = &self.tasks[..first_diverged(self).map_or(self.span_count(), |bad| bad + 1)];
+        spans.iter().filter_map(Task::verdict).map(|verdict| verdict.from.icount).min()
+    }
+
+    /// Returns the task of the span in which a hunt has confirmed a divergence, even if it then failed to narrow it.
+    pub fn diverged_span(&self) -> Option<&Task> {
+        let is_confirmed = self.outcome == JobOutcome::Diverged
+            || (self.is_qemu() && self.tasks.iter().any(|task| task.phase == Phase::Narrowing));
+        first_diverged(self).filter(|_| is_confirmed).map(|bad| &self.tasks[bad])
+    }
+
+    /// Returns the result of a hunt that has ended with a verdict.
+    pub fn hunt_result(&self) -> Option<&HuntResult> {
+        match &self.result {
+            JobResult::Hunt { hunted, .. } => Some(hunted),
+            _ => None,
+        }
+    }
+
+    /// Returns the details of a hunt's finding.
+    pub fn explanation(&self) -> Option<&Explanation> {
+        let wanted = self.hunt_result()?.finding.as_ref()?;
+        let has_it = |task: &&Task| matches!(&task.result, Some(TaskResult::Lockstep { finding: Some(own), .. }) if own == wanted);
+        self.tasks.iter().find(has_it)?.explanation.as_deref()
+    }
 }

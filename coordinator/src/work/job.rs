@@ -5,12 +5,13 @@ mod snapshot_check;
 
 use crate::work::confirm::INCONCLUSIVE_RETRIES;
 use crate::work::spec::{JobSpec, Submission};
+use heddle_proto::finding::Share;
 use heddle_proto::qemu::{BROUGHT, BUILD_PREFIX, is_other_release};
 use heddle_proto::report::{Explanation, JobResult, Judgement};
 use heddle_proto::verdict::{TaskResult, Verdict, Waivers};
 use heddle_proto::wire::Phase;
 pub use heddle_proto::wire::{JobKind, JobState};
-use heddle_proto::{RecordingId, v1};
+use heddle_proto::{RecordingId, SnapshotPlace, v1};
 use serde::{Deserialize, Serialize};
 use snapshot_check::SnapshotAttempt;
 
@@ -47,6 +48,16 @@ pub struct Job {
     /// The comparisons that a candidate emulator may lack and still match, if they are impossible.
     #[serde(default, skip_serializing_if = "is_default")]
     pub waived: Waivers,
+    /// The share of the recording that a replay on a candidate emulator must compare.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub min_compared: Share,
+    /// For a hunt, the icount at which it should start.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub from_icount: u64,
+    /// For a hunt that replays only one span in one piece, the icount at which that ends. Such a hunt searches only if the
+    /// span diverges.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub until: Option<u64>,
     /// For a hunt, the files, disks or log that the candidate run uses instead of the recorded ones, as JSON
     /// that the nodes interpret.
     #[serde(default)]
@@ -132,6 +143,10 @@ pub struct Task {
     pub phase: Phase,
     /// The range of the recording that the task covers.
     pub span: Span,
+    /// The earliest icount at which the task saves a temporary snapshot on the recorded build, before it does its work from
+    /// there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot_icount: Option<u64>,
     /// The scheduling state.
     pub state: TaskState,
     /// The number of the latest lease, counted from 1. It is 0 if the task was never leased.
@@ -174,7 +189,8 @@ pub struct Task {
     /// Whether the node replayed from power-on, because QEMU could not start from the planned snapshot.
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_broken_snapshot: bool,
-    /// Whether the task was dropped because a later task, which starts at power-on, covers its span.
+    /// Whether the task was dropped because a later task, which starts at power-on, covers its span, or because
+    /// a hunt cannot start within its span.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_merged: bool,
     /// The error message of the last failed attempt.
@@ -246,6 +262,17 @@ impl Span {
         }
     }
 
+    /// Returns the span that covers this one and the `next`.
+    pub fn joined(self, next: Span) -> Span {
+        Span {
+            to_icount: next.to_icount,
+            to_event: next.to_event,
+            to_digest: next.to_digest,
+            instructions: self.instructions + next.instructions,
+            ..self
+        }
+    }
+
     /// Converts the span to the message that nodes receive.
     pub fn bounds(&self) -> v1::SpanBounds {
         v1::SpanBounds {
@@ -296,6 +323,10 @@ impl Job {
             JobSpec::Index { snapshots } => (vec![], *snapshots),
             JobSpec::Replay { .. } | JobSpec::Record { .. } | JobSpec::Archive { .. } => (vec![], 0),
         };
+        let (from_icount, until) = match submission.spec {
+            JobSpec::Hunt { from_icount, until, .. } => (from_icount, until),
+            _ => (0, None),
+        };
         Job {
             id,
             kind: submission.spec.kind(),
@@ -306,6 +337,9 @@ impl Job {
             build: target.build,
             against: target.against,
             waived: submission.waived.clone(),
+            min_compared: submission.min_compared,
+            from_icount,
+            until,
             side_b,
             snapshots,
             state: JobState::Running,
@@ -360,6 +394,7 @@ impl Task {
             work,
             phase,
             span,
+            snapshot_icount: None,
             state: TaskState::Waiting,
             attempt: 0,
             failures: 0,
@@ -431,6 +466,27 @@ impl Task {
         self.span.from_icount = handoff.icount;
         self.span.from_event = handoff.event;
         self.span.instructions = self.span.instructions.saturating_sub(done);
+    }
+
+    /// Turns a task that has saved a temporary snapshot into the replay that starts there. Drops it if it could not save one.
+    pub fn continue_from_snapshot(&mut self, saved: Option<SnapshotPlace>) {
+        let Some(saved) = saved else { return self.merge() };
+        let span = Span {
+            snapshot_root: saved.root.to_vec(),
+            from_icount: saved.icount,
+            from_event: saved.event,
+            instructions: self
+                .span
+                .instructions
+                .saturating_sub(saved.icount.saturating_sub(self.span.from_icount)),
+            ..self.span.clone()
+        };
+        // A backup lease has the next number, and may still report on the snapshot.
+        *self = Task {
+            attempt: self.attempt + 1,
+            is_queued: self.is_queued,
+            ..Task::new(Work::Replay, self.phase, span)
+        };
     }
 
     /// Replaces the task's lease by its backup lease. Returns false if there is no backup lease.

@@ -38,11 +38,20 @@ pub fn tasks(
         return Err(InvalidSpec::NoPowerOn);
     }
     let mut spans = split(row, manifest, span_count(spec, row, limits));
-    if let JobSpec::Hunt { from_icount, .. } = spec {
-        let first = spans.iter().rposition(|span| span.from_icount <= *from_icount);
-        spans.drain(..first.unwrap_or(0));
+    let JobSpec::Hunt { from_icount, until, replaces_files: false, .. } = *spec else {
+        return Ok(spans.into_iter().map(|span| task(spec, span)).collect());
+    };
+    let first = spans.iter().rposition(|span| span.from_icount <= from_icount);
+    spans.drain(..first.unwrap_or(0));
+    if let Some(until) = until {
+        let count = spans.iter().take_while(|span| span.from_icount < until).count();
+        spans = Vec::from_iter(spans.into_iter().take(count.max(1)).reduce(Span::joined));
     }
-    Ok(spans.into_iter().map(|span| task(spec, span)).collect())
+    let mut tasks = Vec::from_iter(spans.into_iter().map(|span| task(spec, span)));
+    if from_icount > tasks[0].span.from_icount.max(manifest.first_icount(&row.snapshots)) {
+        tasks[0].snapshot_icount = Some(from_icount);
+    }
+    Ok(tasks)
 }
 
 /// Splits the recording that `row` and `manifest` describe into at most `count` spans.
@@ -179,12 +188,13 @@ mod tests {
     #[test]
     fn span_count_follows_the_spec_and_the_limits() {
         let limits = Limits { spans_max: 6, span_instructions: 400 };
-        let with_files = JobSpec::Hunt { overrides: vec![], replaces_files: true, from_icount: 0, budget: 0 };
+        let with_files =
+            JobSpec::Hunt { overrides: vec![], replaces_files: true, from_icount: 0, until: None, budget: 0 };
         for (spec, count) in [
             (JobSpec::Replay { spans: Some(2) }, 2),
             (JobSpec::Replay { spans: Some(u32::MAX) }, 6),
             (JobSpec::Replay { spans: None }, 4),
-            (JobSpec::hunt_from(0), 5),
+            (JobSpec::hunt_from(0, None), 5),
             (with_files, 1),
             (JobSpec::Index { snapshots: 9 }, 1),
         ] {

@@ -6,6 +6,7 @@
 
 use crate::work::confirm::{self, Confirmation, Step};
 use crate::work::job::{Job, JobKind, JobState, Task, TaskState, Work};
+use heddle_proto::finding::Share;
 use heddle_proto::report::{Conclusion, JobResult, Judgement, compared_instructions, compared_share};
 use heddle_proto::verdict::{Comparison, TaskResult, Verdict};
 use heddle_proto::wire::{JobOutcome, Phase};
@@ -22,7 +23,8 @@ pub fn advance(job: &mut Job) {
     }
     // Visit every span even if an earlier one is undecided, so that the spans are confirmed in parallel.
     let judgements: Vec<Option<Judgement>> = (0..spans).map(|index| judge_span(job, index, false)).collect();
-    let Some(judgements) = judgements.into_iter().collect::<Option<Vec<Judgement>>>() else { return };
+    let Some(mut judgements) = judgements.into_iter().collect::<Option<Vec<Judgement>>>() else { return };
+    let has_waived_spans = waive_unadaptable(job, &mut judgements);
     let Some(mut judgement) = judgements.iter().min_by_key(|judgement| precedence(judgement)).cloned() else {
         return;
     };
@@ -45,24 +47,38 @@ pub fn advance(job: &mut Job) {
     {
         judgement = judgement.with_other_span(other);
     }
-    if job.is_on_other_release() && judgement.conclusion != Conclusion::Match {
+    if job.is_on_other_release() && (judgement.conclusion != Conclusion::Match || has_waived_spans) {
         judgement = judgement.with_remark(&coverage(&job.tasks[..spans]));
     }
     conclude(job, judgement);
 }
 
+/// Counts the spans that cannot be adapted to the candidate as matches, if the job's `min_compared` allows for them. Returns
+/// whether there were any.
+fn waive_unadaptable(job: &Job, judgements: &mut [Judgement]) -> bool {
+    let spans = &job.tasks[..judgements.len()];
+    let lost = spans.iter().zip(&*judgements).filter(|(_, judgement)| judgement.is_unadaptable());
+    let lost = lost.map(|(task, _)| task.span.instructions).sum::<u64>();
+    let total = length(spans);
+    let is_waived = lost > 0 && Share::of(total.saturating_sub(lost), total) >= job.min_compared;
+    for judgement in judgements.iter_mut().filter(|judgement| is_waived && judgement.is_unadaptable()) {
+        *judgement = Judgement::new(Conclusion::Match, "a span could not be adapted to this release of QEMU");
+    }
+    is_waived
+}
+
+/// Returns the number of instructions in a replay's `spans`.
+fn length(spans: &[Task]) -> u64 {
+    // The first span of a recording that lacks its start has no start position.
+    let start = spans.first().map_or(0, |first| first.span.to_icount.saturating_sub(first.span.instructions));
+    spans.last().map_or(0, |last| last.span.extended_to_power_on().instructions).saturating_sub(start)
+}
+
 /// Describes how many of a replay's `spans` have matched, and how much of the recording they have compared.
 fn coverage(spans: &[Task]) -> String {
     let matched = spans.iter().filter(|task| task.is_match() == Some(true)).count();
-    // The first span of a recording that lacks its start has no start position.
-    let start = spans.first().map_or(0, |first| first.span.to_icount.saturating_sub(first.span.instructions));
-    let end = spans.last().map_or(0, |last| last.span.extended_to_power_on().instructions);
     let compared = compared_instructions(spans.iter().filter_map(Task::verdict));
-    format!(
-        "{matched} of {} spans matched, and {}",
-        spans.len(),
-        compared_share(compared, end.saturating_sub(start))
-    )
+    format!("{matched} of {} spans matched, and {}", spans.len(), compared_share(compared, length(spans)))
 }
 
 /// Orders the judgements on a job's spans. The lowest becomes the judgement on the job.
@@ -139,6 +155,12 @@ pub fn judge_span(job: &mut Job, index: usize, skips_baseline: bool) -> Option<J
     };
     let step = match confirmation(job, index, skips_baseline).next_step() {
         Step::Conclude(judgement) => {
+            let is_unloadable =
+                job.confirming(index).any(|task| task.is_baseline && task.has_broken_snapshot);
+            if is_unloadable && divergence.is_crash() && !task.is_confirmed_from_power_on() {
+                let reason = "the candidate has crashed after a snapshot from which the recording's own QEMU cannot continue either";
+                return Some(Judgement::new(Conclusion::Inconclusive, reason));
+            }
             if judgement.conclusion == Conclusion::Unreplayable && job.retry_as_whole(index) {
                 return job.tasks[index].has_ended().then(|| Conclusion::Match.into());
             }
@@ -199,13 +221,14 @@ impl Job {
         self.tasks.iter().filter(move |task| task.confirms == Some(index))
     }
 
-    /// Returns whether the job has matched only because of a waiver. Such a match is no evidence for anyone else.
+    /// Returns whether the job has matched only because of a waiver or its `min_compared`. Such a match is no evidence for anyone else.
     pub fn is_waived_match(&self) -> bool {
         self.outcome == JobOutcome::Match
             && self.has_candidate()
-            && Comparison::missing_from(&self.span_verdicts())
-                .into_iter()
-                .any(|missing| self.waived.contains(missing))
+            && (self.tasks.iter().any(|task| task.is_incompatible && task.result.is_none())
+                || Comparison::missing_from(&self.span_verdicts())
+                    .into_iter()
+                    .any(|missing| self.waived.contains(missing)))
     }
 
     /// Returns the verdicts of the job's spans, including what an older node did not compare.

@@ -1,5 +1,6 @@
 //! Describes the work that a client asked for. A single job and a batch use the same description.
 
+use heddle_proto::finding::{InvalidShare, Share};
 use heddle_proto::v1;
 use heddle_proto::verdict::{Overrides, UnknownComparison, Waivers};
 use heddle_proto::wire::{JobKind, UnknownWord};
@@ -27,8 +28,10 @@ pub enum JobSpec {
         overrides: Vec<u8>,
         /// Whether `overrides` replaces a file or a disk.
         replaces_files: bool,
-        /// Spans that end before this instruction count are skipped.
+        /// The instruction count at which the hunt starts.
         from_icount: u64,
+        /// The icount of a snapshot or of the end, if the hunt must replay up to there as one span, and no further.
+        until: Option<u64>,
         /// The number of instructions after each of which QEMU's registers may be compared. 0 selects the default.
         /// The top bit asks the node for a reproducer.
         budget: u32,
@@ -64,6 +67,8 @@ pub struct Submission {
     pub priority: i32,
     /// The comparisons that a candidate emulator may lack and still match, if they are impossible.
     pub waived: Waivers,
+    /// The share of a recording that a replay on a candidate emulator must compare.
+    pub min_compared: Share,
 }
 
 /// The reason why a request does not describe valid work.
@@ -90,6 +95,9 @@ pub enum InvalidSpec {
     /// A waived comparison is unknown, perhaps because the client is newer than this coordinator.
     #[error(transparent)]
     Comparison(#[from] UnknownComparison),
+    /// The share to compare exceeds 100%.
+    #[error("`min_compared_ppm` is invalid: {0}")]
+    MinCompared(#[from] InvalidShare),
     /// A job waives a comparison, but tests no candidate emulator.
     #[error("`waived` needs `against`, because it applies only to a candidate emulator")]
     WaiverWithoutCandidate,
@@ -104,9 +112,9 @@ impl JobSpec {
         matches!(self, JobSpec::Hunt { overrides, .. } if !overrides.is_empty())
     }
 
-    /// Returns a hunt without overrides that skips the spans before `from_icount`.
-    pub fn hunt_from(from_icount: u64) -> JobSpec {
-        JobSpec::Hunt { overrides: vec![], replaces_files: false, from_icount, budget: 0 }
+    /// Returns a hunt without overrides that starts at `from_icount`.
+    pub fn hunt_from(from_icount: u64, until: Option<u64>) -> JobSpec {
+        JobSpec::Hunt { overrides: vec![], replaces_files: false, from_icount, until, budget: 0 }
     }
 
     /// Returns the kind's name in gRPC messages and stored rows.
@@ -137,6 +145,7 @@ impl Submission {
                 replaces_files: replaces_files(&request.side_b)?,
                 overrides: request.side_b.to_vec(),
                 from_icount: request.from_icount,
+                until: None,
                 budget: request.snapshots,
             },
             kind if !request.side_b.is_empty() => return Err(InvalidSpec::UnexpectedOverrides(kind)),
@@ -154,6 +163,7 @@ impl Submission {
             user: request.user.clone(),
             priority: request.priority,
             waived: Waivers::from_wire(&request.waived)?,
+            min_compared: Share::from_wire(request.min_compared_ppm)?,
         })
     }
 
@@ -165,6 +175,7 @@ impl Submission {
                 overrides: vec![],
                 replaces_files: false,
                 from_icount: 0,
+                until: None,
                 budget: plan.snapshots,
             },
             JobKind::Index => JobSpec::Index { snapshots: plan.snapshots.min(BATCH_SNAPSHOTS_MAX) },
@@ -177,6 +188,7 @@ impl Submission {
             user: plan.user.clone(),
             priority: plan.priority,
             waived: Waivers::from_wire(&plan.waived)?,
+            min_compared: Share::from_wire(plan.min_compared_ppm)?,
         })
     }
 }

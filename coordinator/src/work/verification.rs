@@ -30,6 +30,7 @@ impl Job {
             user: user.into(),
             priority,
             waived: Default::default(),
+            min_compared: Default::default(),
         };
         Job::new(verification::job_id(target.recording), &submission, target, tasks, created_unix_ms)
     }

@@ -66,9 +66,10 @@ export function batchList(batches) {
 }
 
 /** @param {Finding} finding */
-export function findingTitle({ kind, instruction, differs, pc }) {
-  if (instruction === null) return pc ? `${capitalized(kind)} divergence at pc ${pc}` : capitalized(kind);
-  return differenceTitle(kind, differs, instruction);
+export function findingTitle({ kind, instruction, differs, device, pc }) {
+  const place = device ? ` (${device})` : "";
+  if (instruction !== null) return differenceTitle(kind, differs, instruction) + place;
+  return `${capitalized(kind)} divergence${place || (pc ? ` at pc ${pc}` : "")}`;
 }
 
 /** @type {(kind: string, names: string[], instruction: string) => string} */

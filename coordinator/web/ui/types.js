@@ -66,11 +66,12 @@
 /**
  * @typedef {object} Finding
  * @property {string} batch
- * @property {"new" | "flaky" | "incompatible" | "known" | "fixed" | "absent"} standing
+ * @property {"new" | "flaky" | "known" | "fixed" | "absent"} standing
  * @property {string} kind
  * @property {string | null} instruction
  * @property {string | null} operation
  * @property {string[]} differs
+ * @property {string | null} device
  * @property {string | null} pc
  * @property {number} recordings
  * @property {string[]} examples
@@ -81,7 +82,7 @@
  * @typedef {{batches: Batch[], total: number, page_rows: number}} BatchList
  * @typedef {{batch: Batch, counts: Partial<Record<Verdict, number>>, results: Result[], selected: number,
  *   page_rows: number}} BatchPage
- * @typedef {{findings: Finding[], omitted: number, is_final: boolean, is_accepted: boolean,
+ * @typedef {{findings: Finding[], omitted: number, uncompared: number, is_final: boolean, is_accepted: boolean,
  *   ignores_accepted: boolean}} BatchFindings
  * @typedef {{name: string, state: string, slots: number, busy: number, done: number}} WorkerNode
  * @typedef {{node: string, kind: string, phase: string, recording: RecordingLink | null, from_icount: number,

@@ -22,7 +22,7 @@ const TONES = {
 const WORDS = [
   ["good", "match passed done ok ready fixed verified"],
   ["bad", "diverged failed new failing lost quarantined damaged"],
-  ["warning", "unreplayable inconclusive error flaky incompatible warning cut"],
+  ["warning", "unreplayable inconclusive error flaky warning cut"],
   ["busy", "running recording"],
 ];
 

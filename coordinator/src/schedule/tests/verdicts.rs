@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::work::summary;
+use heddle_proto::SnapshotPlace;
 use heddle_proto::verdict::Comparison;
 use heddle_proto::verification::{FOLLOWER, VerificationState};
 
@@ -157,13 +158,8 @@ fn spans_share_one_whole_replay() {
 
 #[test]
 fn one_replay_takes_the_place_of_the_spans_after_a_faulty_snapshot() {
-    for (against, results, outcome) in [
-        (QEMU, "m1mm", "match"),
-        (QEMU, "m1m22", "diverged"),
-        (QEMU, "m1m!!!!", "error"),
-        (CANDIDATE, "m1mmmmm", "match"),
-    ] {
-        let mut job = start(JobKind::Replay, QEMU, against, 6).jobs["j"].clone();
+    for (results, outcome) in [("m1mm", "match"), ("m1m22", "diverged"), ("m1m!!!!", "error")] {
+        let mut job = start(JobKind::Replay, QEMU, QEMU, 6).jobs["j"].clone();
         let mut spans = vec![];
         let mut serial = vec![];
         for result in results.chars() {
@@ -173,9 +169,66 @@ fn one_replay_takes_the_place_of_the_spans_after_a_faulty_snapshot() {
             serial = s.take_changed().serial;
             job = s.jobs["j"].clone();
         }
-        let next = if against == QEMU { (0, 60) } else { (20, 30) };
-        assert_eq!(spans[..4], [(0, 10), (10, 20), (0, 20), next], "{results}");
-        assert_eq!((&*job.outcome, serial.len()), (outcome, usize::from(against == QEMU)), "{results}");
+        assert_eq!(spans[..4], [(0, 10), (10, 20), (0, 20), (0, 60)], "{results}");
+        assert_eq!((&*job.outcome, serial.len()), (outcome, 1), "{results}");
+    }
+}
+
+#[test]
+fn only_the_first_difference_of_a_candidate_is_confirmed_from_power_on() {
+    // The second and the third span diverge. Each item is the start of a replay, and whether the candidate runs it.
+    let mut s = start(JobKind::Replay, QEMU, CANDIDATE, 3);
+    let replays = Vec::from_iter("m121m2m".chars().map(|result| {
+        let (task, _) = run_next(&mut s, result);
+        (task.span.unwrap().from_icount, task.against == CANDIDATE)
+    }));
+    assert_eq!(replays, [(0, true), (10, true), (20, true), (0, true), (10, false), (20, true), (20, false)]);
+    let matches = Vec::from_iter(s.jobs["j"].tasks.iter().map(Task::is_match));
+    assert_eq!(matches, [true, false, false].map(Some));
+}
+
+#[test]
+fn hunt_continues_from_its_temporary_snapshot() {
+    let place = SnapshotPlace { icount: 4, event: 2, root: Hash([1; 32]), digest: Hash([2; 32]) };
+    for (saved, outcome) in [(Some(place), "match"), (None, "error")] {
+        let mut job = start(JobKind::Hunt, QEMU, CANDIDATE, 1).jobs["j"].clone();
+        job.until = Some(10);
+        job.tasks[0].snapshot_icount = Some(3);
+        let mut s = take_over(&job);
+        let task = lease(&mut s, "one", &offered(), 0, 2).unwrap();
+        assert_eq!((&*task.kind, task.snapshot_icount), ("snapshot", 3));
+        let verdict = serde_json::to_vec(&TaskResult::Snapshot(saved.clone())).unwrap().into();
+        let report = v1::ReportRequest { verdict, ..report(&task, "one", 1) };
+        assert!(s.handle_report(&report));
+        if saved.is_some() {
+            assert!(!s.handle_report(&report), "a repeated report must not end the replay");
+            s = take_over(&s.jobs["j"]);
+            let span = run_next(&mut s, 'm').0.span.unwrap();
+            assert_eq!((span.from_icount, span.from_event, span.to_icount), (4, 2, 10));
+        }
+        assert_eq!((&*s.jobs["j"].outcome, s.jobs["j"].has_no_start()), (outcome, saved.is_none()));
+    }
+}
+
+#[test]
+fn min_compared_allows_only_for_spans_that_cannot_be_adapted() {
+    for (results, share, outcome) in [
+        ("mmmu", "75%", "match"),
+        ("mmmu", "76%", "error"),
+        ("mmmu", "100%", "error"),
+        ("mmm???", "1%", "error"),
+    ] {
+        let mut job = start(JobKind::Replay, RELEASES[0], RELEASES[1], 4).jobs["j"].clone();
+        job.min_compared = share.parse().unwrap();
+        let mut s = take_over(&job);
+        for result in results.chars() {
+            run_next(&mut s, result);
+        }
+        assert_eq!(s.jobs["j"].outcome, outcome, "{results} {share}");
+        assert!(
+            s.take_changed().judged.is_empty(),
+            "such a match must not become the recording's last result"
+        );
     }
 }
 

@@ -9,12 +9,12 @@
 
 use super::Dispatcher;
 use crate::findings::{CONCURRENT_HUNTS, Hunt};
-use crate::service::findings::{apply_hunt, hunt_id};
+use crate::service::findings::hunted;
 use crate::work::job::Job;
 use crate::work::spec::{JobSpec, Submission};
 use heddle_link::backoff::Backoff;
 use heddle_link::caller::Caller;
-use heddle_proto::finding::ReplayOptions;
+use heddle_proto::finding::Share;
 use heddle_proto::v1;
 use heddle_proto::verdict::Waivers;
 use heddle_proto::wire::JobState;
@@ -56,11 +56,10 @@ impl Dispatcher {
         self.commits.written(group).await?;
         let plan = row.plan.clone().unwrap_or_default();
         let mut analysis = self.findings.analyze(row, &None).await?;
-        let mut hunts = analysis.hunts(ReplayOptions::from_plan(&plan).hunts).into_iter();
         let mut running = JoinSet::new();
         loop {
             while running.len() < CONCURRENT_HUNTS
-                && let Some(hunt) = hunts.next()
+                && let Some(hunt) = analysis.next_hunt()
             {
                 let dispatcher = self.clone();
                 let plan = plan.clone();
@@ -68,24 +67,25 @@ impl Dispatcher {
             }
             let Some(ended) = running.join_next().await else { break };
             let (hunt, job) = ended.map_err(|error| Status::internal(error.to_string()))??;
-            apply_hunt(&mut analysis, &hunt, job);
+            analysis.apply_hunt(&hunt, hunted(job));
         }
-        self.findings.store(&plan.id, &analysis).await
+        self.findings.store(&plan, &analysis).await
     }
 
     /// Starts a hunt unless its job already exists, and waits for the job to end. Returns `None` if the hunt cannot
     /// run, for example because the batch was cancelled or the recording was deleted.
     async fn run_hunt(self: &Arc<Self>, plan: &v1::BatchPlan, hunt: &Hunt) -> Result<Option<Job>, Status> {
-        let id = hunt_id(&hunt.replay_job, hunt.from_icount);
+        let id = hunt.job.clone();
         let mut written = self.commits.subscribe();
         if self.jobs.job(&id).await?.is_none() && self.jobs.scheduler().may_hunt(&plan.id) {
             let submission = Submission {
-                spec: JobSpec::hunt_from(hunt.from_icount),
+                spec: JobSpec::hunt_from(hunt.from_icount, hunt.until),
                 batch: plan.id.clone(),
                 user: plan.user.clone(),
                 priority: plan.priority,
                 waived: Waivers::from_wire(&plan.waived)
                     .map_err(|error| Status::internal(error.to_string()))?,
+                min_compared: Share::ALL,
             };
             // The submitter's access to the recording was checked when the batch was submitted.
             let caller = Caller::default();

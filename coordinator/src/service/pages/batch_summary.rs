@@ -1,16 +1,15 @@
 //! Summarizes a batch for a list, with the emulator that it tested and the number of its known divergences.
 
 use super::ResultPages;
+use super::findings::known_recordings;
 use crate::findings::Baseline;
 use crate::service::stored_notes::{read_row, row_key};
 use heddle_link::caller::Caller;
-use heddle_proto::RecordingId;
 use heddle_proto::finding::Finding;
 use heddle_proto::verdict::Waivers;
 use heddle_proto::view::BatchView;
 use heddle_proto::wire::{JobKind, notes};
 use serde::Serialize;
-use std::collections::HashSet;
 use tonic::Status;
 
 /// The number of a batch's first jobs that are searched for a candidate emulator.
@@ -21,7 +20,7 @@ const SAMPLED_JOBS: u32 = 50;
 pub struct BatchSummary {
     #[serde(flatten)]
     view: BatchView,
-    /// The number of recordings that diverged, but only with accepted findings.
+    /// The number of recordings that diverged, but pass because their findings are accepted.
     known: usize,
     /// The emulator of the first job that has ended on another one than its recording's own.
     against: Option<String>,
@@ -65,16 +64,10 @@ impl ResultPages {
                     read_row(&self.store, &row_key(&notes::findings(&view.name))).await?.unwrap_or_default();
                 let mut findings: Vec<Finding> = serde_json::from_slice(&note).unwrap_or_default();
                 baseline.mark_known(&mut findings);
-                known = affected(&findings, true).difference(&affected(&findings, false)).count();
+                known = known_recordings(&findings).values().filter(|passes| **passes).count();
             }
             summaries.push(BatchSummary { view, known, against, waived });
         }
         Ok(summaries)
     }
-}
-
-/// Returns the recordings of the known findings, or of the others.
-fn affected(findings: &[Finding], is_known: bool) -> HashSet<RecordingId> {
-    let findings = findings.iter().filter(|finding| finding.is_known == is_known);
-    findings.flat_map(|finding| &finding.occurrences).map(|occurrence| occurrence.id).collect()
 }

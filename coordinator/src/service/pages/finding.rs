@@ -1,10 +1,9 @@
 //! The page of one divergence, with the finding that it belongs to.
 
 use super::findings::FindingSummary;
-use super::result::{divergences, hunt_result};
+use super::result::divergences;
 use super::{PAGE_ROWS, RecordingLink, ResultPages, not_found};
-use crate::findings::{debug_icount, noticed_at};
-use crate::service::findings::hunt_id;
+use crate::findings::{Difference, debug_icount, hunt_id, noticed_at};
 use crate::work::batch;
 use crate::work::job::Job;
 use crate::work::summary::{Verdict, judgement};
@@ -13,7 +12,7 @@ use heddle_proto::RecordingId;
 use heddle_proto::finding::{Finding, Occurrence, is_remark, shell_quote};
 use heddle_proto::query::Hex;
 use heddle_proto::report::{Explanation, Interval};
-use heddle_proto::verdict::{self, Masked, Side, TaskResult};
+use heddle_proto::verdict::{self, Masked, Side};
 use heddle_proto::wire::{JobKind, JobOutcome};
 use serde::Serialize;
 use std::collections::HashSet;
@@ -31,7 +30,7 @@ pub struct FindingPage {
     verdict: Verdict,
     reason: Option<String>,
     finding: Option<FindingSummary>,
-    /// The first of the finding's divergences, each with the icount at which it was noticed.
+    /// The first of the finding's divergences, each with its position.
     occurrences: Vec<(RecordingLink, u64)>,
     noticed: Option<Noticed>,
     origin: Option<Origin>,
@@ -75,41 +74,6 @@ struct Origin {
     inputs: Vec<String>,
 }
 
-/// A part of the machine's state that differs.
-#[derive(Debug, PartialEq, Serialize)]
-struct Difference {
-    name: String,
-    /// The expected and the actual value. They are not known for pages and devices.
-    values: Option<(String, String)>,
-}
-
-impl Difference {
-    /// Parses a line of [`verdict::Finding::differs`], such as `a0 (0x1 / 0x9)` or `RAX 01 / 09`.
-    fn parse(line: &str) -> Difference {
-        let split = || {
-            let (left, actual) = line.split_once(" / ")?;
-            match actual.strip_suffix(')') {
-                Some(actual) => Some((left.rsplit_once(" (")?, actual)),
-                None => {
-                    // A value may have several words, as an x86 segment register has.
-                    let (at, _) = left.rmatch_indices(' ').nth(actual.matches(' ').count())?;
-                    let is_number =
-                        |word: &str| word.trim_start_matches("0x").bytes().all(|b| b.is_ascii_hexdigit());
-                    let name = &left[..at];
-                    let expected = &left[at + 1..];
-                    expected.split(' ').next().is_some_and(is_number).then_some(((name, expected), actual))
-                }
-            }
-        };
-        match split() {
-            Some(((name, expected), actual)) => {
-                Difference { name: name.into(), values: Some((expected.into(), actual.into())) }
-            }
-            None => Difference { name: line.into(), values: None },
-        }
-    }
-}
-
 impl From<Interval> for Noticed {
     fn from(interval: Interval) -> Noticed {
         Noticed {
@@ -121,15 +85,6 @@ impl From<Interval> for Noticed {
             actual: interval.found,
         }
     }
-}
-
-/// Returns the details of a hunt's finding.
-fn explanation_of(hunt: &Job) -> Option<Explanation> {
-    let wanted = hunt_result(hunt)?.finding.as_ref()?;
-    let task = hunt.tasks.iter().find(
-        |task| matches!(&task.result, Some(TaskResult::Lockstep { finding: Some(own), .. }) if own == wanted),
-    );
-    task?.explanation.as_deref().cloned()
 }
 
 impl From<verdict::Finding> for Origin {
@@ -165,7 +120,7 @@ impl ResultPages {
         })
     }
 
-    /// Returns the divergence that a replay or hunt noticed at the icount `at`, or else its first one.
+    /// Returns the divergence of a replay or hunt that starts or was noticed at the icount `at`, or else its first one.
     pub async fn finding_page(
         &self,
         caller: &Caller,
@@ -178,18 +133,27 @@ impl ResultPages {
             self.jobs.job(id).await?.filter(|job| job.outcome == JobOutcome::Diverged).ok_or_else(missing)?;
         let recording =
             self.links(caller, [job.recording].into()).await?.get(job.recording).ok_or_else(missing)?;
-        let is_wanted = |icount: u64| at.is_none_or(|at| at == icount);
-        let diverged = divergences(&job).find(|(_, divergence)| is_wanted(divergence.position.icount));
-        let mut hunted = hunt_result(&job).cloned().unwrap_or_default();
-        let mut explanation = explanation_of(&job);
-        let mut finding = None;
+        let finding = match job.kind {
+            JobKind::Replay => self.finding_with(caller, &job, at).await?,
+            _ => None,
+        };
+        let occurrence = finding.as_ref().map(|(_, occurrence)| occurrence);
+        let at = occurrence.map(|occurrence| occurrence.icount).or(at);
+        // The replay itself has not reached a divergence that follows an accepted one.
+        let resumed = match occurrence.and_then(|occurrence| occurrence.job.as_ref()) {
+            Some(resumed) => Some(self.jobs.job(resumed).await?.ok_or_else(missing)?),
+            None => None,
+        };
+        let diverged = divergences(resumed.as_ref().unwrap_or(&job))
+            .find(|(_, divergence)| at.is_none_or(|at| at == divergence.position.icount));
+        let hunt = match (job.kind, &resumed) {
+            (JobKind::Replay, None) => self.jobs.job(&hunt_id(id, diverged.ok_or_else(missing)?.0)).await?,
+            _ => Some(resumed.clone().unwrap_or_else(|| job.clone())),
+        };
+        let mut hunted = hunt.as_ref().and_then(Job::hunt_result).cloned().unwrap_or_default();
+        let explanation = hunt.as_ref().and_then(Job::explanation).cloned();
         if job.kind == JobKind::Replay {
-            let (from_icount, divergence) = diverged.ok_or_else(missing)?;
-            let hunt = self.jobs.job(&hunt_id(id, from_icount)).await?;
-            hunted = hunt.as_ref().and_then(hunt_result).cloned().unwrap_or_default();
-            explanation = hunt.as_ref().and_then(explanation_of);
-            hunted.interval = Some(divergence.into());
-            finding = self.finding_with(caller, &job, divergence.position.icount).await?;
+            hunted.interval = diverged.map(|(_, divergence)| divergence.into());
         }
         let interval = hunted.interval.clone().or(diverged.map(|(_, divergence)| divergence.into()));
         // A divergence that looks like an accepted one is not hunted again, but takes over that one's origin.
@@ -232,25 +196,24 @@ impl ResultPages {
         })
     }
 
-    /// Returns the finding that has the divergence which `job` noticed at `icount`, if the caller may see its batch.
+    /// Returns the finding that has the divergence of `job` at the icount `at`, or else its first one, if the caller may
+    /// see its batch.
     async fn finding_with(
         &self,
         caller: &Caller,
         job: &Job,
-        icount: u64,
+        at: Option<u64>,
     ) -> Result<Option<(Finding, Occurrence)>, Status> {
         if job.batch.is_empty() || self.jobs.current_batches(caller, &job.batch).await?.is_empty() {
             return Ok(None);
         }
         let (findings, _) = self.findings.marked_findings(caller, &job.batch).await?;
-        Ok(findings.into_iter().find_map(|finding| {
-            let own = finding
-                .occurrences
-                .iter()
-                .find(|other| other.id == job.recording && other.icount == icount)?
-                .clone();
-            Some((finding, own))
-        }))
+        let all =
+            findings.iter().flat_map(|finding| finding.occurrences.iter().map(move |one| (finding, one)));
+        let is_wanted = |one: &Occurrence| at.is_none_or(|at| at == one.position() || at == one.icount);
+        let wanted = all.filter(|(_, one)| one.id == job.recording && is_wanted(one));
+        let first = wanted.min_by_key(|(_, one)| (Some(one.position()) != at, one.position()));
+        Ok(first.map(|(finding, one)| (finding.clone(), one.clone())))
     }
 
     async fn occurrences(
@@ -260,32 +223,8 @@ impl ResultPages {
     ) -> Result<Vec<(RecordingLink, u64)>, Status> {
         let first = || finding.into_iter().flat_map(|finding| &finding.occurrences).take(PAGE_ROWS);
         let links = self.links(caller, HashSet::from_iter(first().map(|occurrence| occurrence.id))).await?;
-        Ok(first().filter_map(|occurrence| Some((links.get(occurrence.id)?, occurrence.icount))).collect())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn splits_the_values_of_both_emulators() {
-        for (line, name, values) in [
-            ("a0 (0x1 / 0x9)", "a0", Some(("0x1", "0x9"))),
-            ("whose turn it is (hart 0 / hart 1)", "whose turn it is", Some(("hart 0", "hart 1"))),
-            ("RAX 00000001 / 00000009", "RAX", Some(("00000001", "00000009"))),
-            ("serial 0 lsr 0x60 / 0x20", "serial 0 lsr", Some(("0x60", "0x20"))),
-            ("hart 0 (csrs, tlb or reservation)", "hart 0 (csrs, tlb or reservation)", None),
-            ("ram pc.rom 4096 bytes / none", "ram pc.rom 4096 bytes / none", None),
-            (
-                "CS f000 000f0000 9b00 / f000 ffff0000 9b00",
-                "CS",
-                Some(("f000 000f0000 9b00", "f000 ffff0000 9b00")),
-            ),
-            ("page 0x80001000", "page 0x80001000", None),
-        ] {
-            let values = values.map(|(expected, actual): (&str, &str)| (expected.into(), actual.into()));
-            assert_eq!(Difference::parse(line), Difference { name: name.into(), values });
-        }
+        Ok(first()
+            .filter_map(|occurrence| Some((links.get(occurrence.id)?, occurrence.position())))
+            .collect())
     }
 }

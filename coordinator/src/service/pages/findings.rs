@@ -25,7 +25,6 @@ const EXAMPLES: usize = 3;
 pub(super) enum Standing {
     New,
     Flaky,
-    Incompatible,
     Known,
     /// The finding was accepted, and its recordings match in this batch.
     Fixed,
@@ -45,11 +44,12 @@ pub struct FindingSummary {
     /// The instruction without its operands, by which a page groups findings.
     operation: Option<String>,
     differs: Vec<String>,
+    device: Option<String>,
     pc: Option<Hex>,
     /// The number of affected recordings. For a fixed finding, it is the number of those that match now.
     recordings: usize,
     examples: Vec<String>,
-    /// The shortest affected recording, and the icount at which its replay noticed the divergence.
+    /// The shortest affected recording, and the position of its divergence.
     first: Option<(RecordingId, u64)>,
 }
 
@@ -61,16 +61,16 @@ impl FindingSummary {
                 _ if finding.is_known => Standing::Known,
                 Classification::Defect => Standing::New,
                 Classification::Flaky => Standing::Flaky,
-                Classification::Incompatible => Standing::Incompatible,
             },
             kind: finding.cause.kind.clone(),
             instruction: finding.cause.instruction.clone(),
             operation: finding.cause.operation(),
             differs: finding.cause.distinct_differs().into_iter().map(String::from).collect(),
+            device: finding.cause.device.clone(),
             pc: finding.cause.pc.map(Hex),
             recordings: finding.recordings.len(),
             examples: finding.recordings.iter().take(EXAMPLES).cloned().collect(),
-            first: finding.occurrences.first().map(|first| (first.id, first.icount)),
+            first: finding.occurrences.first().map(|first| (first.id, first.position())),
         }
     }
 }
@@ -81,6 +81,8 @@ pub struct BatchFindings {
     findings: Vec<FindingSummary>,
     /// The number of further findings.
     omitted: usize,
+    /// The number of recordings that have only known findings, but do not pass, because too little of them was compared.
+    uncompared: usize,
     /// Whether the batch has ended, so that its findings will not change.
     is_final: bool,
     /// Whether a user has accepted the findings of this batch.
@@ -103,6 +105,7 @@ impl ResultPages {
             if batch.diverged > 0 { self.findings.findings_for(caller, id).await?.0 } else { vec![] };
         Baseline::new(accepted.iter().flat_map(|(_, findings)| findings.clone())).mark_known(&mut found);
         let mut findings: Vec<_> = found.iter().map(|finding| FindingSummary::new(id, finding)).collect();
+        let uncompared = known_recordings(&found).values().filter(|passes| !**passes).count();
         let is_accepted = accepted.iter().any(|(batch, _)| batch == id);
         let mut earlier = vec![];
         for (name, findings) in accepted.into_iter().filter(|_| is_final) {
@@ -119,8 +122,20 @@ impl ResultPages {
         findings.sort_by_key(|finding| finding.standing);
         let omitted = findings.len().saturating_sub(FINDINGS_MAX);
         findings.truncate(FINDINGS_MAX);
-        Ok(BatchFindings { findings, omitted, is_final, is_accepted, ignores_accepted })
+        Ok(BatchFindings { findings, omitted, uncompared, is_final, is_accepted, ignores_accepted })
     }
+}
+
+/// Returns the recordings that have only known findings, and for each whether enough of it was compared.
+pub(super) fn known_recordings(findings: &[Finding]) -> HashMap<RecordingId, bool> {
+    let of = |is_known| {
+        findings.iter().filter(move |one| one.is_known == is_known).flat_map(|one| &one.occurrences)
+    };
+    let mut known = HashMap::from_iter(of(true).map(|occurrence| (occurrence.id, occurrence.is_compared())));
+    for occurrence in of(false) {
+        known.remove(&occurrence.id);
+    }
+    known
 }
 
 /// Returns the accepted findings that a batch no longer has: it has `found` no such fault, and it has replayed some of the

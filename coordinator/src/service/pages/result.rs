@@ -4,7 +4,6 @@ use super::{Links, RecordingLink};
 use crate::work::job::{Job, Task};
 use crate::work::summary::{Verdict, error, judgement, run};
 use heddle_proto::Divergence;
-use heddle_proto::report::{HuntResult, JobResult};
 use heddle_proto::run::{ConsoleComparison, RunDetails};
 use heddle_proto::units::grouped;
 use heddle_proto::wire::{JobKind, JobOutcome};
@@ -37,7 +36,7 @@ impl ResultView {
         let mut recording = links.get(job.recording)?;
         let mut console = None;
         let first = divergences(job).next().map(|(_, divergence)| divergence);
-        let located = hunt_result(job).and_then(|hunted| hunted.finding.as_ref());
+        let located = job.hunt_result().and_then(|hunted| hunted.finding.as_ref());
         let mut details = vec![];
         details.extend(match (located, first) {
             (Some(found), _) => Some(format!("{} at instruction {}", found.kind, grouped(found.icount))),
@@ -78,12 +77,4 @@ impl ResultView {
 pub(super) fn divergences(job: &Job) -> impl Iterator<Item = (u64, &Divergence)> {
     let verdicts = job.tasks.iter().filter_map(Task::verdict);
     verdicts.filter_map(|verdict| Some((verdict.from.icount, verdict.divergence()?)))
-}
-
-/// Returns the result of a hunt that has ended without an error.
-pub(super) fn hunt_result(job: &Job) -> Option<&HuntResult> {
-    match &job.result {
-        JobResult::Hunt { hunted, .. } => Some(hunted),
-        _ => None,
-    }
 }

@@ -5,6 +5,9 @@
 //! divergence is reported. If QEMU cannot even load the snapshot, the node replays from power-on by itself.
 //! Once one snapshot has proved faulty, a single replay from power-on takes the place of the spans that have not started.
 //!
+//! On a candidate emulator, only the first span that diverges is replayed from power-on. A later one would meet that first
+//! difference again, so the recording's own emulator checks it from the same snapshot instead.
+//!
 //! Saving a snapshot can also change a device, so that no replay reaches the state of the next snapshot. A divergence
 //! at the snapshot that ends a span therefore never makes a recording unreplayable. A replay of the whole recording,
 //! which uses no snapshot but the final one, takes the place of that span.
@@ -32,19 +35,16 @@ pub struct SnapshotAttempt {
 }
 
 impl Job {
-    /// Returns whether a divergence in this job must be confirmed by a replay from power-on. In a hunt against another
-    /// build, the baseline shows a faulty snapshot; see [`Job::restart_hunt`]. For another release of QEMU, see
-    /// [`Job::retry_first_difference`].
+    /// Returns whether every divergence in this job must be confirmed by a replay from power-on. For a candidate, see
+    /// [`Job::retry_first_difference`] and [`Job::restart_hunt`].
     pub fn needs_snapshot_check(&self) -> bool {
-        self.build.starts_with(BUILD_PREFIX)
-            && (self.kind == JobKind::Replay || self.is_unchanged())
-            && !self.is_on_other_release()
+        self.build.starts_with(BUILD_PREFIX) && self.is_unchanged()
     }
 
-    /// Requeues the first span that has not matched on another release of QEMU, as a replay from power-on. Returns false if
-    /// that is not needed. Later spans are not requeued, because their replays would only show the first difference again.
+    /// Requeues the first span that has not matched on a candidate QEMU, as a replay from power-on. Returns false if that is
+    /// not needed.
     pub fn retry_first_difference(&mut self) -> bool {
-        if !self.is_on_other_release() {
+        if !self.is_qemu() || !self.has_candidate() {
             return false;
         }
         let Some(task) = self.tasks.iter_mut().find(|task| task.is_match() != Some(true)) else {
@@ -108,7 +108,9 @@ impl Job {
         let is_faulty = task.span.from_icount > 0
             && self.is_qemu()
             && !self.is_on_other_release()
-            && self.confirming(index).any(|task| task.is_baseline && task.is_match() == Some(false));
+            && self
+                .confirming(index)
+                .any(|task| task.is_baseline && (task.is_match() == Some(false) || task.has_broken_snapshot));
         let Some(verdict) = task.verdict().filter(|_| is_faulty).cloned() else { return false };
         self.requeue_as_whole(index, verdict);
         let count = self.span_count();
@@ -133,7 +135,7 @@ impl Job {
 
 impl Task {
     /// Drops the task, because another one replays its span.
-    fn merge(&mut self) {
+    pub(super) fn merge(&mut self) {
         self.state = TaskState::Dropped;
         self.is_merged = true;
         self.result = None;

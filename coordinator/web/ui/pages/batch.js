@@ -84,7 +84,7 @@ function batchActions({ name, kind, state, jobs, matched }, session, action) {
 }
 
 /** @type {(id: string, found: BatchFindings, action: Action | null) => HTMLElement} */
-function findingsCard(id, { findings, omitted, is_final, is_accepted, ignores_accepted }, action) {
+function findingsCard(id, { findings, omitted, uncompared, is_final, is_accepted, ignores_accepted }, action) {
   const count = (/** @type {string} */ standing) => findings.filter((one) => one.standing === standing).length;
   const standings = [...new Set(findings.map((finding) => finding.standing))];
   const unaccepted = findings.length - count("known") - count("fixed") - count("absent");
@@ -100,6 +100,12 @@ function findingsCard(id, { findings, omitted, is_final, is_accepted, ignores_ac
     ignores_accepted &&
       findings.length > 0 &&
       note("Accepted findings are not applied, because you have a label scope."),
+    is_final &&
+      uncompared > 0 &&
+      note(
+        `The result is inconclusive for ${counted(uncompared, "recording")} with known findings, because instructions ` +
+          `after them were not compared. \`heddle wait ${id}\` gives the reasons.`,
+      ),
     findings.length > 0
       ? findingList(findings, id)
       : h("p.body.muted", null, is_final ? "This batch has no findings." : "There are none so far."),

@@ -193,7 +193,7 @@ function occurrencesCard({ batch, finding, occurrences, recording }) {
   const item = (/** @type {FindingPage["occurrences"][number]} */ [{ id, name }, at]) => {
     const href = page(["findings", batch], { recording: id, at });
     const link = h("a", { href, "aria-current": id === recording.id && "true" }, name);
-    return h("li.title.spread", null, link, facts(h("code", null, id.slice(0, 8)), `noticed at ${grouped(at)}`));
+    return h("li.title.spread", null, link, facts(h("code", null, id.slice(0, 8)), `at ${grouped(at)}`));
   };
   const listed = new Set(occurrences.map(([{ id }]) => id)).size;
   const count = counted(finding.recordings, "recording");
