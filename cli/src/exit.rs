@@ -127,7 +127,6 @@ fn code_of_client_error(error: &ClientError) -> u8 {
         | ClientError::PolicyNotFound(_)
         | ClientError::FindingsNotStored(_) => NOTHING,
         ClientError::JobFailed { is_incompatible: true, .. }
-        | ClientError::FindingsUnsupported { .. }
         | ClientError::PoliciesUnsupported
         | ClientError::QueriesUnsupported
         | ClientError::InvalidPolicyReply(_)
@@ -317,7 +316,6 @@ mod tests {
             (ClientError::BatchNotFound("b".into()), NOTHING),
             (ClientError::RecordingNotFound("r".into()), NOTHING),
             (ClientError::FindingsNotStored(String::new()), NOTHING),
-            (ClientError::FindingsUnsupported { action: "accept", batch: "b".into() }, INCOMPATIBLE),
             (ClientError::Manifest { id, error: ManifestError::Version(99) }, INCOMPATIBLE),
             (ClientError::Manifest { id, error: invalid }, CORRUPT),
             (ClientError::Store(StoreError::Corrupt(String::new())), CORRUPT),

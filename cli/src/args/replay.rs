@@ -3,6 +3,7 @@
 use super::values::{self, position_help};
 use super::{BatchSelection, PositionArg, Scheduling};
 use clap::Args as ClapArgs;
+use heddle_proto::finding::{ReplayOptions, Share};
 use heddle_proto::selector::Selector;
 use heddle_proto::verdict::Comparison;
 use std::path::PathBuf;
@@ -42,6 +43,12 @@ pub struct Replay {
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = values::comparison())]
     #[arg(requires = "against", conflicts_with = "plugin")]
     pub waive: Vec<Comparison>,
+    /// Pass if at least this share of each recording's instructions was compared, such as 90%.
+    ///
+    /// Instructions stay uncompared if a span cannot be adapted to another release of QEMU, or if the comparison cannot go on
+    /// directly after an accepted difference. By default, the verdict is then inconclusive.
+    #[arg(long, value_name = "PERCENT", requires = "against", conflicts_with_all = ["plugin", "console", "from", "to"])]
+    pub min_compared: Option<Share>,
     /// Run this QEMU plugin during the replay, and print its output. Options for the plugin follow a comma.
     ///
     /// The plugin runs separately in each span, and Heddle prints the outputs in order. Use --spans 1 for totals. A
@@ -77,12 +84,18 @@ pub struct Replay {
     /// The hunts still run. If that recording's findings are accepted and recordings remain, the exit code is 1.
     #[arg(long, requires = "selector", help_heading = BATCH)]
     pub fail_fast: bool,
-    /// Maximum number of divergences to trace to their first differing instruction. Heddle starts with the
+    /// Maximum number of new divergences to trace to their first differing instruction. Heddle starts with the
     /// shortest recording that diverged.
     ///
-    /// Divergences that have the same cause are reported as one finding.
+    /// Divergences that have the same cause are reported as one finding. The hunts that get past an accepted finding do not
+    /// count, but 0 turns them off too.
     #[arg(long = "max-hunts", alias = "hunts", value_name = "COUNT", default_value_t = 20, help_heading = BATCH)]
     pub hunts: usize,
+    /// Maximum number of accepted differences in one span after which the comparison goes on.
+    ///
+    /// Each restart costs a replay and a hunt.
+    #[arg(long = "max-restarts", value_name = "COUNT", default_value_t = ReplayOptions::default().restarts, help_heading = BATCH)]
+    pub restarts: u32,
     /// Write a JUnit XML report with one test case per recording.
     ///
     /// A recording's `suite` label is its class name. If the command fails or is killed before it has all results, the
@@ -171,7 +184,9 @@ pub struct Hunt {
     /// The instructions end at the first other difference, or else start at the beginning of the recording.
     #[arg(long, value_name = "COUNT", value_parser = values::hunt_budget, requires = "against", conflicts_with_all = ["with", "log"])]
     pub budget: Option<u32>,
-    /// Skip the spans that end before this position, such as 400M.
+    /// Start the comparison at this position, such as 400M, to get past a known difference.
+    ///
+    /// The recording's own emulator saves a temporary snapshot there, or as soon after it as it can.
     #[arg(long, value_name = "POSITION", requires = "against", conflicts_with_all = ["selector", "with", "log"])]
     pub from: Option<PositionArg>,
     /// Write a bare-metal program that shows the difference on plain QEMU to this directory.

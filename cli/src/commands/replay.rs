@@ -124,6 +124,7 @@ async fn replay_on_cluster(
 ) -> Result<Judged> {
     let work = Work {
         waived: command.waive.iter().copied().collect(),
+        min_compared: command.min_compared.unwrap_or_default(),
         ..user_work(JobSpec::Replay { spans: command.spans.unwrap_or(1) }, &command.scheduling)
     };
     let request = work.for_recording(recording, command.against.as_deref());

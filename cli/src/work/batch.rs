@@ -1,10 +1,10 @@
 //! Submits a batch, prints its results as they arrive, and summarizes them. A batch keeps running on the cluster if
 //! this process exits.
 
+mod coverage;
 pub mod hidden;
 pub mod judgement;
 pub mod junit;
-mod legacy_findings;
 pub mod result;
 mod run_totals;
 pub mod runs;
@@ -74,8 +74,7 @@ pub struct WaitOptions {
     /// The path of the JUnit XML report to write.
     pub junit: Option<PathBuf>,
     /// The value of `--max-hunts`. A hunt is a job that traces a divergence to its first differing
-    /// instruction. For a new batch, this is the maximum number of hunts. For an existing batch, 0 means that
-    /// the client does not wait for the hunts.
+    /// instruction. With 0, the client does not wait for the hunts.
     pub hunts: usize,
     /// The maximum time to wait, in seconds.
     pub timeout: Option<u64>,
@@ -140,16 +139,13 @@ pub async fn run_selected(
 /// has already fetched, in the order of the JUnit report.
 pub async fn run(
     cluster: &Cluster,
-    mut plan: v1::BatchPlan,
+    plan: v1::BatchPlan,
     entries: Vec<Entry>,
     recordings: Vec<Recording>,
     options: &WaitOptions,
     format: Format,
 ) -> Result<u8> {
     let id = plan.id.clone();
-    if plan.kind == JobKind::Replay {
-        ReplayOptions { hunts: options.hunts }.write_to(&mut plan);
-    }
     submit(&cluster.coordinator, Request::Batch(plan, entries)).await?;
     follow(cluster, &id, recordings, options, format).await
 }
@@ -234,8 +230,7 @@ async fn report_results(
         progress.update(ended_jobs(&batch).into(), &text);
     };
     drop(progress);
-    // A timeout is not a failure if every replay already has a verdict, because only the details of the
-    // findings are then missing.
+    // Once every replay has a verdict, the preliminary findings decide. They say what has not been compared yet.
     let has_timed_out = has_timed_out && !is_hunting(&batch);
     if has_timed_out {
         let consequence = match options.cancels_on_timeout {
@@ -253,17 +248,7 @@ async fn report_results(
         }
     }
     let findings = match results.iter().any(FinishedJob::is_diverged_replay) {
-        true => {
-            read_findings(
-                cluster,
-                &batch,
-                id,
-                &results,
-                if has_timed_out { 0 } else { options.hunts },
-                deadline,
-            )
-            .await?
-        }
+        true => read_findings(cluster, &batch, id, if has_timed_out { 0 } else { options.hunts }).await?,
         false => vec![],
     };
     let sources = locate::sources_of_findings(cluster, &findings, deadline).await;
@@ -303,6 +288,7 @@ async fn report_results(
     };
     if matches!(format, Format::Table | Format::Wide) {
         result::caveat_lines(&results).try_for_each(output::line)?;
+        results.iter().filter_map(FinishedJob::coverage_line).try_for_each(output::line)?;
     }
     print_summary(id, &batch, totals, format)?;
     if let (Some(url), Format::Table | Format::Wide) = (links::batch(id), format) {
@@ -356,13 +342,9 @@ async fn read_findings(
     cluster: &Cluster,
     batch: &v1::BatchRow,
     id: &str,
-    results: &[FinishedJob],
     hunts: usize,
-    deadline: tokio::time::Instant,
 ) -> Result<Vec<Finding>> {
-    let Some(findings) = client::findings::fetch(&cluster.coordinator, id).await? else {
-        return legacy_findings::findings(cluster, id, results, hunts, deadline).await;
-    };
+    let findings = client::findings::fetch(&cluster.coordinator, id).await?;
     if findings.ignores_accepted {
         output::eprint_line("heddle: accepted findings are not applied, because your access is label-scoped");
     }
@@ -469,7 +451,9 @@ fn print_summary(id: &str, batch: &v1::BatchRow, totals: Totals, format: Format)
     let failed = results.len() - good - bad - known;
     let count = |conclusion| results.iter().filter(|job| job.has_conclusion(conclusion)).count();
     let unreplayable = count(Conclusion::Unreplayable);
-    let inconclusive = count(Conclusion::Inconclusive) + timed_out;
+    let inconclusive = count(Conclusion::Inconclusive)
+        + results.iter().filter(|job| job.is_incomplete()).count()
+        + timed_out;
     let compared = Compared::sum(results);
     match format {
         Format::Json | Format::Yaml => {

@@ -20,12 +20,6 @@ pub async fn stored(cluster: &Cluster, batch: &str) -> Result<Option<Vec<Finding
     notes(cluster, &key).await?.iter().find(|note| note.key == key).map(parse).transpose()
 }
 
-/// Returns the accepted findings of all batches. Fails for a label-scoped user.
-pub async fn accepted(cluster: &Cluster) -> Result<Vec<Finding>> {
-    let lists = notes(cluster, notes::ACCEPTED).await?.iter().map(parse).collect::<Result<Vec<_>>>()?;
-    Ok(lists.concat())
-}
-
 fn parse(note: &v1::NoteRequest) -> Result<Vec<Finding>> {
     serde_json::from_slice(&note.value).with_context(|| format!("cannot parse the note {}", note.key))
 }
@@ -54,20 +48,20 @@ pub fn grouped_text(findings: &[Finding], details: impl Iterator<Item = String>)
 
 /// Formats a finding for a terminal, in one or two lines.
 pub fn text(finding: &Finding) -> String {
-    let Cause { kind, instruction, pc, .. } = &finding.cause;
+    let Cause { kind, instruction, device, pc, .. } = &finding.cause;
     let differs = finding.cause.distinct_differs();
+    let device = device.as_ref().map(|device| format!(" ({device})")).unwrap_or_default();
     let cause = plain(&match (instruction, pc) {
-        (Some(instruction), _) if differs.is_empty() => format!("{instruction}, {kind}"),
-        (Some(instruction), _) => format!("{instruction}, differs in {}", differs.join(", ")),
+        (Some(instruction), _) if differs.is_empty() => format!("{instruction}{device}, {kind}"),
+        (Some(instruction), _) => format!("{instruction}{device}, differs in {}", differs.join(", ")),
         (None, Some(pc @ 1..)) => format!("{kind}, pc {pc:#x}"),
-        (None, _) => kind.clone(),
+        (None, _) => format!("{kind}{device}"),
     });
     let recordings = counted(finding.recordings.len(), "recording");
     let remark = match finding.classification {
         _ if finding.is_known => " (known)",
         Classification::Defect => "",
         Classification::Flaky => " (flaky: a second replay gave a different result)",
-        Classification::Incompatible => return format!(" {recordings} cannot be verified: {cause}"),
     };
     let shortest = plain(finding.recordings.first().map_or("", String::as_str));
     format!(

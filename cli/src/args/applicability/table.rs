@@ -302,7 +302,8 @@ pub(super) const TABLE: &[Entry] = &[
     // Replay
     Entry {
         commands: "replay",
-        effective: "--spans --against --waive --plugin --timeout --bisect --selector --dry-run --console --from --to",
+        effective: "--spans --against --waive --min-compared --plugin --timeout --bisect --selector --dry-run --console \
+                    --from --to",
         rules: &[
             warn(
                 "--label",
@@ -316,7 +317,7 @@ pub(super) const TABLE: &[Entry] = &[
             ),
             warn("--junit", DRY_RUN, "there are no results to report"),
             refuse("--trust-emulator", DRY_RUN, "no file is imported"),
-            warn("--fail-fast --max-hunts", ONE_RECORDING, "it applies to a batch"),
+            warn("--fail-fast --max-hunts --max-restarts", ONE_RECORDING, "it applies to a batch"),
             warn(
                 "--show-icount --qemu",
                 mode("without --console", "!--console"),

@@ -18,6 +18,7 @@ use heddle_link::clock::unix_ms;
 use heddle_node::archive::AUDIT_JOBS;
 use heddle_proto::RecordingId;
 use heddle_proto::archive::{AUDITED_NOTES, ArchiveStep, AuditAttempt};
+use heddle_proto::finding::ReplayOptions;
 use heddle_proto::view::RecordingView;
 use std::collections::HashMap;
 
@@ -65,6 +66,7 @@ async fn audit_once(cluster: &Cluster, command: &Audit, format: Format) -> Resul
     }
     let mut plan = user_work(JobSpec::Replay { spans: 0 }, &command.scheduling).batch_plan(description);
     plan.id = new_job_id(AUDIT_JOBS);
+    ReplayOptions { hunts: 0, restarts: 0 }.write_to(&mut plan);
     let entries = sample.iter().map(|recording| Entry::new(recording, None)).collect();
     let replayed = batch::run(
         cluster,

@@ -36,7 +36,7 @@ pub async fn run(cluster: &Cluster, command: Accept, format: Format) -> Result<u
         }
     }
     if command.undo
-        && let Ok(Some(findings)) = findings::fetch(&cluster.coordinator, name).await
+        && let Ok(findings) = findings::fetch(&cluster.coordinator, name).await
     {
         let accepted = findings.list.iter().filter(|finding| finding.is_known).count();
         if accepted > 0 {

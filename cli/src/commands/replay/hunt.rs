@@ -84,6 +84,13 @@ pub async fn run(cluster: &Cluster, mut command: Hunt, format: Format) -> Result
     let mut from = 0;
     if let Some(position) = &command.from {
         from = local_replay::icount(cluster, &recording, position).await?;
+        let end = recording.row.committed_icount;
+        if from >= end {
+            return Err(coded(
+                USAGE,
+                format!("--from must be before the end of the recording, which is at icount {end}"),
+            ));
+        }
     }
     let length = recording
         .row

@@ -39,7 +39,7 @@ pub async fn run(cluster: &Cluster, command: Retry, format: Format) -> Result<u8
     if entries.is_empty() {
         return Err(coded(NOTHING, format!("{name} has no jobs to retry")));
     }
-    let ReplayOptions { hunts } = ReplayOptions::from_plan(&plan);
+    let ReplayOptions { hunts, .. } = ReplayOptions::from_plan(&plan);
     let options = WaitOptions { hunts, cancels_on_timeout: true, ..WaitOptions::default() };
     batch::run(cluster, plan, entries, recordings, &options, format).await
 }

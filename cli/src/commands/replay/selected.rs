@@ -3,11 +3,11 @@
 use crate::args::{Format, Replay};
 use crate::catalog::recordings;
 use crate::cluster::{Cluster, user_work};
-use crate::exit::is_denied;
 use crate::work::batch::{self, WaitOptions, with_events};
-use crate::work::{findings, other_release};
+use crate::work::other_release;
 use anyhow::Result;
 use heddle_coordinator_client::{Entry, JobSpec, Work};
+use heddle_proto::finding::ReplayOptions;
 use heddle_proto::selector::Selector;
 
 /// Replays the selected recordings in a batch. Returns exit code 3 if any diverged.
@@ -28,24 +28,15 @@ pub(super) async fn run(
     if tests_release {
         other_release::add_snapshots(cluster, &selected, against, &command.scheduling, &mut timeout).await?;
     }
-    // A replay stops at its first divergence, so an accepted divergence could hide a new one later in the
-    // same recording. So if any findings are accepted, split each recording at every snapshot and replay each
-    // section separately, unless the user chose the number of spans.
-    let has_accepted = against.is_some()
-        && command.spans.is_none()
-        && match findings::accepted(cluster).await {
-            // Accepted findings do not apply to a user whose access is limited to some labels. Such a user
-            // gets a warning about this if a replay diverges.
-            Err(error) if is_denied(&error) => false,
-            accepted => !accepted?.is_empty(),
-        };
-    let spans = if has_accepted || tests_release { u32::MAX } else { command.spans.unwrap_or(0) };
+    let spans = if tests_release { u32::MAX } else { command.spans.unwrap_or(0) };
     let work = Work {
         max_failures: command.fail_fast.into(),
         waived: command.waive.iter().copied().collect(),
+        min_compared: command.min_compared.unwrap_or_default(),
         ..user_work(JobSpec::Replay { spans }, &command.scheduling)
     };
-    let plan = work.batch_plan(selector.to_string());
+    let mut plan = work.batch_plan(selector.to_string());
+    ReplayOptions { hunts: command.hunts, restarts: command.restarts }.write_to(&mut plan);
     let options = WaitOptions {
         junit: command.junit.clone(),
         hunts: command.hunts,

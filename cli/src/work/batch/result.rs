@@ -1,5 +1,6 @@
 //! Interprets the result of one job in a batch, and formats it as text, as JSON or as a JUnit test case.
 
+use super::coverage;
 use super::judgement::{self, ErrorView};
 use super::junit::{Case, CaseOutcome};
 use super::runs::RunResult;
@@ -7,14 +8,14 @@ use crate::args::Format;
 use crate::catalog::archive;
 use crate::catalog::listing::WHOLE_CLUSTER;
 use crate::catalog::recordings::Recording;
-use crate::exit::{DIVERGED, INCOMPATIBLE, OK, TIMEOUT, UNEXPECTED, coded, exit_code, judgement_code};
+use crate::exit::{DIVERGED, OK, TIMEOUT, UNEXPECTED, coded, exit_code, judgement_code};
 use crate::output::divergence::{debug_command, debug_icount, noticed_at};
 use crate::output::{self, counted, grouped, links, plain};
 use crate::work::other_release;
 use anyhow::Result;
 use heddle_coordinator_client::Error as ClientError;
 use heddle_proto::archive::{Archived, MAINTAINER};
-use heddle_proto::finding::{Classification, Finding};
+use heddle_proto::finding::{Classification, Coverage, Finding};
 use heddle_proto::report::{
     CANCELLED, Conclusion, DivergenceReport, JobResult, Judgement, ReplayReport, compared_instructions,
     compared_share, verdict_of,
@@ -41,16 +42,14 @@ pub enum JobOutput {
 }
 
 /// The reason why a divergence does not count as a new defect in the guest or the emulator.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Exemption {
     /// A user has accepted all findings that affect the recording.
     Accepted,
     /// A second replay gave a different result.
     Flaky,
-    /// The emulator is unable to verify this kind of recording.
-    Incompatible,
-    /// The findings have been accepted, but the rest of the replay has no verdict on the candidate. The job has this exit code.
-    Incomplete(u8),
+    /// The findings have been accepted, but the rest of the replay has no verdict on the candidate, for this reason.
+    Incomplete(Judgement),
 }
 
 /// A finished job of a batch, with details of its recording.
@@ -63,10 +62,9 @@ pub struct FinishedJob {
     pub suite: Option<String>,
     /// The number of instructions in the recording.
     pub instructions: u64,
-    /// The number of those instructions that were compared, if the job replayed them on another release of QEMU.
+    /// The number of those instructions that were compared, if the job replayed them on another release of QEMU,
+    /// or its findings are accepted.
     pub compared_instructions: Option<u64>,
-    /// The emulator build that made the recording.
-    pub build: String,
     /// The emulator build that ran the job.
     pub against: String,
     /// The total running time of the job's tasks.
@@ -77,13 +75,15 @@ pub struct FinishedJob {
     pub judgement: Option<Judgement>,
     /// The reason why the divergence, if any, does not count as a new defect.
     pub exemption: Option<Exemption>,
+    /// How much of the recording was compared, if its findings are accepted.
+    coverage: Option<Coverage>,
     /// The source lines and backtraces of the findings that affect the recording.
     pub source_text: String,
     /// The link to the divergence or the failed run, if the cluster has a public URL.
     pub url: Option<String>,
 }
 
-/// The extent of a batch's replays on another release of QEMU.
+/// The extent of those replays of a batch that ran on another release of QEMU, or have accepted findings.
 #[derive(Clone, Copy, Serialize)]
 pub struct Compared {
     compared_instructions: u64,
@@ -252,12 +252,12 @@ impl FinishedJob {
                     job.kind == JobKind::Replay && other_release::is_tested(recording, Some(&job.against))
                 })
                 .map(|_| compared_instructions(&Vec::from_iter(job.tasks.iter().filter_map(verdict_of)))),
-            build: recording.map_or_else(String::new, |recording| recording.manifest.build.clone()),
             against: job.against.clone(),
             seconds,
             output,
             judgement,
             exemption: None,
+            coverage: None,
             source_text: String::new(),
         }
     }
@@ -278,15 +278,34 @@ impl FinishedJob {
             |is: fn(&Finding) -> bool| !relevant.is_empty() && relevant.iter().all(|finding| is(finding));
         self.exemption = match () {
             () if all(|finding| finding.is_known) => {
+                let own =
+                    relevant.iter().flat_map(|finding| &finding.occurrences).filter(|one| one.id == self.id);
+                let least = own.min_by_key(|one| one.is_compared());
+                self.coverage = least.and_then(|one| one.coverage);
+                self.compared_instructions = self.coverage.map(|coverage| coverage.compared_instructions);
+                let uncompared = least.filter(|one| !one.is_compared()).map(|one| {
+                    Judgement::new(Conclusion::Inconclusive, coverage::reason(one.coverage.as_ref()))
+                });
                 let other = self.judgement.as_ref().and_then(Judgement::without_divergence);
-                Some(other.map_or(Exemption::Accepted, |other| Exemption::Incomplete(judgement_code(&other))))
-            }
-            () if all(|finding| finding.classification == Classification::Incompatible) => {
-                Some(Exemption::Incompatible)
+                Some(other.or(uncompared).map_or(Exemption::Accepted, Exemption::Incomplete))
             }
             () if all(|finding| finding.classification == Classification::Flaky) => Some(Exemption::Flaky),
             () => None,
         };
+    }
+
+    /// Returns whether the job's findings are accepted, but the rest of its replay has no verdict.
+    pub fn is_incomplete(&self) -> bool {
+        matches!(self.exemption, Some(Exemption::Incomplete(_)))
+    }
+
+    /// Returns the line on what was not compared of a recording whose findings are accepted.
+    pub fn coverage_line(&self) -> Option<String> {
+        let text = match &self.exemption {
+            Some(Exemption::Incomplete(judgement)) => judgement.to_string(),
+            _ => coverage::remark(self.coverage.as_ref()?)?,
+        };
+        Some(format!("{}: {}", plain(&self.name), plain(&text)))
     }
 
     /// Returns whether the job is a replay that diverged.
@@ -306,11 +325,10 @@ impl FinishedJob {
 
     /// Returns the exit code that the command would have if this were the batch's only job.
     pub fn exit_code(&self) -> u8 {
-        match self.exemption {
+        match &self.exemption {
             Some(Exemption::Accepted) => return OK,
             Some(Exemption::Flaky) => return UNEXPECTED,
-            Some(Exemption::Incompatible) => return INCOMPATIBLE,
-            Some(Exemption::Incomplete(code)) => return code,
+            Some(Exemption::Incomplete(judgement)) => return judgement_code(judgement),
             None => {}
         }
         let is_good = match &self.output {
@@ -438,9 +456,16 @@ impl FinishedJob {
             _ => None,
         };
         let outcome = match (&self.output, divergence) {
-            (Ok(_), _) if self.exemption == Some(Exemption::Accepted) => CaseOutcome::PassedWithRemark(
-                "the replay diverged, but its findings have been accepted".into(),
-            ),
+            (Ok(_), _) if self.exemption == Some(Exemption::Accepted) => {
+                let rest = self.coverage.as_ref().and_then(coverage::remark);
+                let rest = rest.map(|remark| format!("; {remark}")).unwrap_or_default();
+                CaseOutcome::PassedWithRemark(format!(
+                    "the replay diverged, but its findings have been accepted{rest}"
+                ))
+            }
+            (Ok(_), _) if let Some(Exemption::Incomplete(judgement)) = &self.exemption => {
+                CaseOutcome::Error(judgement.to_string())
+            }
             (Ok(_), _) if self.exemption.is_some() => CaseOutcome::Error(self.line().unwrap_or_default()),
             (Ok(JobOutput::Replayed(_)), divergence) => {
                 judgement::replay_outcome(divergence, self.judgement.as_ref(), &next)

@@ -7,18 +7,26 @@ use crate::exit::{DIVERGED, NOTHING, OK, TIMEOUT, UNEXPECTED, USAGE, coded};
 use crate::output;
 use crate::work::findings;
 use anyhow::Result;
+use heddle_coordinator::findings::Baseline;
 use heddle_coordinator_client::{self as client, Error, batches};
-use heddle_proto::finding::Finding;
+use heddle_proto::finding::{Finding, Occurrence};
 use heddle_proto::wire::{BatchState, JobKind};
+use std::collections::HashSet;
 
 impl Comparison<Finding> {
     fn new(before: &[Finding], after: &[Finding]) -> Self {
-        let only_in = |findings: &[Finding], others: &[Finding]| -> Vec<Finding> {
-            let is_shared = |finding: &Finding| others.iter().any(|other| other.is_same_fault(finding));
-            findings.iter().filter(|finding| !is_shared(finding)).map(Finding::to_view).collect()
+        let not_covered = |findings: &[Finding], others: &[Finding]| -> Vec<Finding> {
+            let others = Baseline::new(others.iter().cloned());
+            findings.iter().filter(|finding| !others.covers_finding(finding)).map(Finding::to_view).collect()
         };
-        let new = only_in(after, before);
-        Comparison { same: after.len() - new.len(), new, gone: only_in(before, after) }
+        let new = not_covered(after, before);
+        let mut gone = not_covered(before, after);
+        // A finding of an earlier release covers its new form, but not the other way round.
+        gone.retain(|old| {
+            let old = Baseline::new([old.clone()]);
+            !after.iter().any(|finding| old.covers_finding(finding))
+        });
+        Comparison { same: after.len() - new.len(), new, gone }
     }
 }
 
@@ -35,9 +43,30 @@ pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<
             return Err(coded(USAGE, message));
         }
     }
-    let comparison = Comparison::new(&final_findings(cluster, a).await?, &final_findings(cluster, b).await?);
+    let before = final_findings(cluster, a).await?;
+    let after = final_findings(cluster, b).await?;
+    let comparison = Comparison::new(&before, &after);
     comparison.print(format, findings::text)?;
-    Ok(if comparison.new.is_empty() { code } else { DIVERGED })
+    if !comparison.new.is_empty() {
+        return Ok(DIVERGED);
+    }
+    if code == OK && may_hide_new_findings(&before, &after) {
+        output::eprint_line(format_args!(
+            "heddle: inconclusive: {b} has not compared all instructions after its findings; accept any new ones, and run `heddle wait {b}` for the next step"
+        ));
+        return Ok(TIMEOUT);
+    }
+    Ok(code)
+}
+
+/// Returns whether `after` has left instructions uncompared on another emulator than that of `before`.
+fn may_hide_new_findings(before: &[Finding], after: &[Finding]) -> bool {
+    fn emulator(occurrence: &Occurrence) -> Option<&str> {
+        Some(&occurrence.evidence.as_ref()?.emulator)
+    }
+    let known = HashSet::<_>::from_iter(before.iter().flat_map(|finding| &finding.occurrences).map(emulator));
+    let mut occurrences = after.iter().flat_map(|finding| &finding.occurrences);
+    occurrences.any(|occurrence| !occurrence.is_compared() && !known.contains(&emulator(occurrence)))
 }
 
 /// Returns the kind of a batch's jobs, and the exit code if this batch has no new findings. Warns if the batch lacks
@@ -65,7 +94,7 @@ async fn inspect(cluster: &Cluster, batch: &str) -> Result<(JobKind, u8)> {
     }
     let code = match missing {
         _ if missing > row.failed || (missing > 0 && row.state == BatchState::Cancelled) => UNEXPECTED,
-        1.. if missing == row.jobs => TIMEOUT,
+        1.. => TIMEOUT,
         _ => OK,
     };
     Ok((kind, code))
@@ -93,8 +122,7 @@ async fn final_findings(cluster: &Cluster, batch: &str) -> Result<Vec<Finding>> 
     }
     // The batch has no stored findings, so ask the coordinator to compute them. This happens if the findings
     // were too large to store, or if the batch ended under release 0.5.0 while no client was waiting for it.
-    let computed = client::findings::fetch(&cluster.coordinator, batch).await?;
-    Ok(computed.ok_or_else(|| Error::FindingsUnsupported { action: "compare", batch: batch.into() })?.list)
+    Ok(client::findings::fetch(&cluster.coordinator, batch).await?.list)
 }
 
 #[cfg(test)]
