@@ -62,10 +62,16 @@ pub enum Bug {
 
 /// Like [`stripped`], but the copy is complete and has a bug. A second call replaces the copy.
 pub fn with_bug(installed: impl AsRef<Path>, prefix: impl AsRef<Path>, bug: Bug) -> PathBuf {
+    with_bugs(installed, prefix, &[bug])
+}
+
+/// Like [`with_bug`], for several bugs.
+pub fn with_bugs(installed: impl AsRef<Path>, prefix: impl AsRef<Path>, bugs: &[Bug]) -> PathBuf {
     let prefix = prefix.as_ref();
     let _missing = std::fs::remove_dir_all(prefix);
-    let program = copy(installed.as_ref(), prefix, |elf| insert(bug, elf));
+    let program = copy(installed.as_ref(), prefix, |elf| bugs.iter().for_each(|bug| insert(*bug, elf)));
     symlink(original_libraries(prefix), prefix.join("lib")).unwrap();
+    name_module_dir(&program, prefix);
     program
 }
 
@@ -79,10 +85,9 @@ pub fn with_bug_in_module(
     let prefix = prefix.as_ref();
     let _missing = std::fs::remove_dir_all(prefix);
     let program = copy(installed.as_ref(), prefix, |_| ());
-    let modules = format!("{}-linux-gnu/qemu", std::env::consts::ARCH);
-    let dir = prefix.join("lib").join(&modules);
+    let dir = module_dir(&prefix.join("lib"));
     std::fs::create_dir_all(&dir).unwrap();
-    for original in std::fs::read_dir(original_libraries(prefix).join(modules)).unwrap().flatten() {
+    for original in std::fs::read_dir(module_dir(&original_libraries(prefix))).unwrap().flatten() {
         symlink(original.path(), dir.join(original.file_name())).unwrap();
     }
     let mut elf = std::fs::read(dir.join(module)).unwrap();
@@ -90,13 +95,22 @@ pub fn with_bug_in_module(
     // Writing through the link would change the original.
     std::fs::remove_file(dir.join(module)).unwrap();
     std::fs::write(dir.join(module), elf).unwrap();
-    // The releases that have a wrapper do not look for modules beside their executable.
-    if program.parent() == Some(prefix) {
-        let script = std::fs::read_to_string(&program).unwrap();
-        let export = format!("export QEMU_MODULE_DIR=\"{}\"\nexec ", dir.display());
-        write_program(&program, script.replacen("exec ", &export, 1).as_bytes());
-    }
+    name_module_dir(&program, prefix);
     program
+}
+
+/// Makes `program` load the modules under `prefix` if it is a wrapper. Those releases do not look beside their executable.
+fn name_module_dir(program: &Path, prefix: &Path) {
+    if program.parent() == Some(prefix) {
+        let script = std::fs::read_to_string(program).unwrap();
+        let export =
+            format!("export QEMU_MODULE_DIR=\"{}\"\nexec ", module_dir(&prefix.join("lib")).display());
+        write_program(program, script.replacen("exec ", &export, 1).as_bytes());
+    }
+}
+
+fn module_dir(lib: &Path) -> PathBuf {
+    lib.join(format!("{}-linux-gnu/qemu", std::env::consts::ARCH))
 }
 
 /// Returns the directory `lib` of the QEMU that was copied into `prefix`.

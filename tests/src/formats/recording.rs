@@ -285,6 +285,7 @@ fn replayed() -> TaskResult {
         last_good: Position::default(),
         pc: 0x8000_0000,
         hart: Some(3),
+        device: None,
     };
     TaskResult::Replay(Verdict {
         outcome: Outcome::Diverged(Box::new(divergence)),
@@ -349,6 +350,9 @@ pub(super) fn job_seeds() -> Vec<Vec<u8>> {
         build: "heddle 1".into(),
         against: "heddle 1+flip".into(),
         waived: Default::default(),
+        min_compared: Default::default(),
+        from_icount: 0,
+        until: None,
         side_b: vec![],
         snapshots: 0,
         state: JobState::Running,

@@ -172,7 +172,7 @@ async fn batch_results_are_correct_when_components_are_killed() {
     });
     let entries: Vec<v1::BatchEntry> = entries.collect();
     let mut plan = v1::BatchPlan { id: "chaos".into(), kind: JobKind::Replay.into(), ..Default::default() };
-    ReplayOptions { hunts: faults }.write_to(&mut plan);
+    ReplayOptions { hunts: faults, ..ReplayOptions::default() }.write_to(&mut plan);
     let request = v1::BatchRequest { plan: Some(plan), builds, entries };
     let url = processes.cluster.file().coordinator.clone();
     let mut coordinator = CoordinatorClient::new(connect(&url).unwrap());
@@ -443,10 +443,11 @@ async fn patched_emulator_diverges_on_affected_recordings() {
     assert_eq!(finding["recordings"], serde_json::json!(["tick"]), "{all}");
     assert!(finding["instruction"].as_str().is_some_and(|text| !text.is_empty()), "{all}");
     assert!(finding["differs"].as_array().unwrap().iter().any(|register| register == "EFL"), "{all}");
-    // Once the finding is accepted, it no longer fails a batch.
+    // The fault recurs all the time, so most of the recording stays uncompared after it has been accepted.
     let batch = all["batch"].as_str().unwrap();
     heddle(&["accept", "batch", batch]).await.expect(0);
-    heddle(&[&["replay", "-l", "suite=q", "--against", &patched][..], &team_flags].concat()).await.expect(0);
+    let again = ["replay", "-l", "suite=q", "--against", &patched, "--max-restarts", "0"];
+    heddle(&[&again[..], &team_flags].concat()).await.expect(8);
     heddle(&["accept", "batch", batch, "--undo"]).await.expect(0);
     heddle(&["diff", "batch", batch, batch]).await.expect(0);
     cluster.stop().await;

@@ -1,6 +1,6 @@
 //! Tests replays and hunts against copies of Debian's QEMU builds that have a bug.
 
-use heddle_tests::qemu_copy::{self, Bug};
+use heddle_tests::qemu_copy::Bug;
 use heddle_tests::{CommandOutput, Embedded, qemu_path, root, run};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -22,10 +22,10 @@ pub const FIRMWARE: &str = r"
     end: mov $0xfe, %al; out %al, $0x64; 9: hlt; jmp 9b
     .org 0xfff0; .code16; ljmp $0xf000, $0; .org 0x10000
 ";
-const NO_BSWAP: Bug = Bug::Skips("tcg_gen_bswap32_i64");
+pub const NO_BSWAP: Bug = Bug::Skips("tcg_gen_bswap32_i64");
 const NO_OUTW: Bug = Bug::Skips("address_space_stw");
-const WRONG_FSQRT: Bug = Bug::Calls("floatx80_sqrt", "floatx80_round_to_int");
-const BSWAP: &str = "mov $0x41000042, %eax; bswap %eax";
+pub const WRONG_FSQRT: Bug = Bug::Calls("floatx80_sqrt", "floatx80_round_to_int");
+pub const BSWAP: &str = "mov $0x41000042, %eax; bswap %eax";
 
 pub struct Site {
     embedded: Embedded,
@@ -66,7 +66,7 @@ impl Site {
     }
 
     pub fn candidate(&self, bug: Bug) -> String {
-        qemu_copy::with_bug(&self.qemu, self.dir.path().join("new"), bug).display().to_string()
+        self.candidate_with(&[bug])
     }
 
     /// Records `code` on a PC, and returns the report of a hunt for `bug`.
@@ -268,17 +268,15 @@ fn findings_of_one_operation_form_a_group_but_are_accepted_separately() {
     let site = Site::new(qemu_path("x86_64"));
     let record =
         |register| site.record_pc(register, &site.qemu, &format!("mov $1, %{register}; bswap %{register}"));
-    let replay = format!("replay -l suite=s --against {}", site.candidate(NO_BSWAP));
+    let against = format!("--against {}", site.candidate(NO_BSWAP));
     record("esi");
-    let first = site.heddle(&format!("{replay} -o json")).expect(3).out;
-    let summary: Value = serde_json::from_str(first.lines().last().unwrap()).unwrap();
-    site.heddle(&format!("accept batch {}", summary["batch"].as_str().unwrap())).expect(0);
+    site.accept(&site.replay_suite(&against, 3));
     record("edi");
-    let text = site.heddle(&replay).expect(3).out;
+    let text = site.heddle(&format!("replay -l suite=s {against}")).expect(3).out;
     for line in [
         " bswapl: 2 findings in 2 recordings\n",
         "(known): bswapl %esi",
-        "diverged: bswapl %edi, differs in EDI, cpu.0\n",
+        "diverged: bswapl %edi, differs in EDI, cpu.0 env.regs[7]\n",
     ] {
         assert!(text.contains(line), "{text}");
     }

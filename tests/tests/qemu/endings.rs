@@ -3,8 +3,9 @@
 //! A guest takes each result from a *knob*, a byte after the text "KNOBS" in one of its files. It erases the knobs and
 //! executes the same instructions for all their values, so a replay with another value differs in nothing else.
 
+use crate::emulator_bugs::WRONG_FSQRT;
 use crate::upgrades::qemu;
-use heddle_node::backend::{Emulators, Recording, TaskContext};
+use heddle_node::backend::{Emulators, Recording, SpanRequest, TaskContext};
 use heddle_node::control::Control;
 use heddle_node::files::blocks::put_image;
 use heddle_node::qemu::install::builds::QemuBuild;
@@ -13,7 +14,7 @@ use heddle_proto::event::output::Output;
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{Divergence, DivergenceKind, EmulatorSpec, Event, RecordingId, Verdict, v1};
 use heddle_qemu::feed::is_output;
-use heddle_tests::qemu_copy::{Bug, with_bug_in_module};
+use heddle_tests::qemu_copy::{Bug, with_bug_in_module, with_bugs};
 use heddle_tests::{CommandOutput, Processes, copy, is_installed, packaged, qemu_path, root, run, skip};
 use std::path::PathBuf;
 use std::process::Command;
@@ -159,12 +160,12 @@ impl Workspace {
         let row = v1::RecordingRow { manifest: manifest.encode().into(), ..recording.row.clone() };
         let id = copy(store, &row, "changed", &events(recording).await, |event| event).await;
         let changed = Recording::open(&recording.context, id).await.unwrap();
-        replay(&changed, None).await
+        replay(&changed, SpanRequest::default()).await
     }
 }
 
-async fn replay(recording: &Recording, against: Option<String>) -> Verdict {
-    match recording.replay(against, Control::default()).await.unwrap().result {
+async fn replay(recording: &Recording, request: SpanRequest) -> Verdict {
+    match recording.backend().replay(recording, request, Control::default()).await.unwrap().result {
         TaskResult::Replay(verdict) => verdict,
         other => panic!("{other:?}"),
     }
@@ -292,12 +293,63 @@ async fn no_change_of_what_devices_do_matches() {
             let is_named = at.expected.what.contains(expected) && at.found.what.contains(found);
             assert!(at.kind == DivergenceKind::Output && is_named, "QEMU {release}, {knob:?}: {at}");
         }
-        let bug = Bug::Crashes("virtio_gpu_reset");
-        let twin = with_bug_in_module(&qemu, dir.join("twin"), "hw-display-virtio-gpu.so", bug);
-        let name = QemuBuild::probe(&twin).unwrap().into_candidate().unwrap().name;
-        let verdict =
-            replay(&workspace.open(recording.manifest.id, vec![qemu, twin]).await, Some(name)).await;
-        assert!(verdict.divergence().is_some_and(Divergence::is_crash), "QEMU {release}: {verdict:?}");
+
+        let whole = v1::SpanBounds::default();
+        let rest = rest_after_fsqrt(&recording).await;
+        let replay_on = async |candidate: PathBuf, bounds: &v1::SpanBounds| {
+            let build = Some(QemuBuild::probe(&candidate).unwrap().into_candidate().unwrap().name);
+            let opened = workspace.open(recording.manifest.id, vec![qemu.clone(), candidate]).await;
+            replay(&opened, SpanRequest { bounds: bounds.clone(), build, ..SpanRequest::default() }).await
+        };
+        let twin = with_bug_in_module(
+            &qemu,
+            dir.join("twin"),
+            "hw-display-virtio-gpu.so",
+            Bug::Crashes("virtio_gpu_reset"),
+        );
+        for bounds in [&whole, &rest] {
+            let verdict = replay_on(twin.clone(), bounds).await;
+            assert!(verdict.divergence().is_some_and(Divergence::is_crash), "QEMU {release}: {verdict:?}");
+        }
+
+        // The comparison that goes on after an accepted bug in `fsqrt` sees the same changes.
+        let accepted = with_bugs(&qemu, dir.join("accepted"), &[WRONG_FSQRT]);
+        assert!(!replay_on(accepted.clone(), &whole).await.is_match(), "QEMU {release}");
+        assert_eq!(replay_on(accepted, &rest).await.divergence(), None, "QEMU {release}");
+        for (number, (bug, expected)) in [
+            (Bug::Skips("qemu_send_packet"), "packet of 60 bytes to network n"),
+            (
+                Bug::Calls("blk_aio_pwritev", "blk_aio_preadv"),
+                "write of 65536 bytes at offset 0x200 of disk d",
+            ),
+            (Bug::Skips("blk_aio_flush"), "flush of disk d"),
+            (Bug::Skips("apic_next_timer"), "checkpoint ClockVirtual"),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            let verdict =
+                replay_on(with_bugs(&qemu, dir.join(number.to_string()), &[WRONG_FSQRT, bug]), &rest).await;
+            let at = verdict.divergence().unwrap_or_else(|| panic!("QEMU {release} matches with {bug:?}"));
+            assert!(at.expected.what.contains(expected), "QEMU {release}, {bug:?}: {at}");
+        }
+    }
+}
+
+/// Returns the span of a [`PC_DEVICES`] recording from a temporary snapshot between its `fsqrt` and its first disk write.
+async fn rest_after_fsqrt(recording: &Recording) -> v1::SpanBounds {
+    let is_write = |event: &Event| matches!(Output::from_event(&event.body), Some(Output::Action(action)) if action.place() == "disk d");
+    let icount = events(recording).await.into_iter().find(is_write).unwrap().icount - 20;
+    let saved =
+        recording.backend().snapshot(recording, v1::SpanBounds::default(), icount, Control::default());
+    let saved = saved.await.unwrap().unwrap();
+    assert_eq!(saved.row.icount, icount);
+    recording.context.store.put_blocks(recording.manifest.id, saved.blocks).await.unwrap();
+    v1::SpanBounds {
+        snapshot_root: saved.row.root,
+        from_icount: icount,
+        from_event: saved.row.event,
+        ..Default::default()
     }
 }
 

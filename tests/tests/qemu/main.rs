@@ -1,6 +1,7 @@
 //! Tests recording and replaying with real QEMU.
 #![allow(clippy::unwrap_used)]
 
+mod acceptance;
 mod answers;
 mod architectures;
 mod backends;

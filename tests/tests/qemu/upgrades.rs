@@ -47,13 +47,7 @@ fn record_tick(release: u32, arch: &str, board: &str, file: &str) -> Site {
 
 /// Replays the suite on `candidate`, and returns the batch's summary.
 fn replay_suite(site: &Site, candidate: &Path, code: i32) -> Value {
-    let out =
-        site.heddle(&format!("replay -l suite=s -o json --against {}", candidate.display())).expect(code).out;
-    serde_json::from_str(out.lines().last().unwrap()).unwrap()
-}
-
-fn accept(site: &Site, summary: &Value) {
-    site.heddle(&format!("accept batch {}", summary["batch"].as_str().unwrap())).expect(0);
+    site.replay_suite(&format!("--against {}", candidate.display()), code)
 }
 
 fn names(summary: &Value, instruction: &str) -> bool {
@@ -176,7 +170,7 @@ fn one_change_does_not_hide_a_later_one_and_both_can_be_accepted() {
     let first = replay_suite(&site, &candidate, 3);
     assert!(names(&first, "rcrb") && names(&first, "blsi"), "{first}");
     assert!(first["compared_instructions"].as_u64() < first["instructions"].as_u64(), "{first}");
-    accept(&site, &first);
+    site.accept(&first);
     assert_eq!(replay_suite(&site, &candidate, 0)["known"], 1);
     for finding in first["findings"].as_array().unwrap() {
         let next = finding["next"].as_str().unwrap().strip_prefix("heddle ").unwrap();
@@ -256,6 +250,7 @@ fn linux_with_a_disk_replays_on_the_next_release() {
     let first = replay_suite(&site, &candidate, 3);
     let [compared, all] = ["compared_instructions", "instructions"].map(|key| first[key].as_f64().unwrap());
     assert!(compared >= 0.8 * all && names(&first, "fxsave"), "{first}");
-    accept(&site, &first);
-    replay_suite(&site, &candidate, 0);
+    site.accept(&first);
+    // Without restarts, the rest of each diverging span stays uncompared.
+    site.replay_suite(&format!("--against {} --max-restarts 0", candidate.display()), 8);
 }

@@ -165,7 +165,12 @@ async fn findings_exist_although_no_client_waited() {
     submit(&processes, "second", None).await;
     let summary = wait(&processes, &["second"], 0).await;
     assert_eq!((&summary["known"], &summary["diverged"]), (&json!(3), &json!(0)), "{summary}");
-    assert_eq!(hunts(&processes, "second").await.len(), 0, "accepted divergences are not hunted again");
+    let resumed = hunts(&processes, "second").await;
+    assert_eq!(
+        Vec::from_iter(resumed.iter().map(|job| &*job.outcome)),
+        ["match"; 3],
+        "only the rests are hunted"
+    );
     processes.heddle(&["diff", "batch", "first", "second"]).await.expect(0);
     processes.heddle(&["accept", "batch", "first", "--undo"]).await.expect(0);
     assert_eq!(wait(&processes, &["first"], 3).await["findings"], note);
@@ -187,7 +192,7 @@ async fn findings_do_not_depend_on_the_first_client() {
 
     // The number of hunts is fixed when the batch is submitted. A client that waits for the batch cannot
     // change it.
-    submit(&processes, "limited", Some(ReplayOptions { hunts: 1 })).await;
+    submit(&processes, "limited", Some(ReplayOptions { hunts: 1, ..ReplayOptions::default() })).await;
     wait(&processes, &["limited"], 3).await;
     let mut hunted = stored(&processes, "limited").await;
     hunted.retain(|finding| finding.cause.instruction.is_some());

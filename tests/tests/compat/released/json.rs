@@ -114,7 +114,8 @@ fn batch_commands_keep_their_keys() {
         ("describe-batch", 0, &format!("describe batch {bad}")),
         ("describe-replica", 0, &format!("describe replica {}", nodes.trim())),
         ("get-jobs-of-batch", 0, &format!("get jobs {bad}")),
-        ("wait", 0, &format!("wait {bad}")),
+        // Its finding is accepted, but that release compared nothing after it.
+        ("wait", 8, &format!("wait {bad}")),
         ("diff-batch", 3, &format!("diff batch {good} {bad}")),
         ("diff-batch", 0, &format!("diff batch {bad} {good}")),
         ("retry", 0, &format!("retry {good}")),

@@ -166,6 +166,7 @@ static void use_timers(void) {
 
 void main(void) {
     take(UNUSED);
+    asm volatile("fldpi; fsqrt; fstpl 0x500000");
     use_disk();
     use_flash();
     use_folder();
