@@ -129,18 +129,22 @@ async fn final_findings(cluster: &Cluster, batch: &str) -> Result<Vec<Finding>> 
 mod tests {
     use super::*;
 
-    fn finding(pc: u64) -> Finding {
+    fn finding(register: &str, icount: u64) -> Finding {
+        let origin = serde_json::json!({ "icount": icount, "bits": [3], "values": "v" });
+        let evidence = serde_json::json!({ "symptom": "s", "emulator": "e", "origin": origin });
         let finding = serde_json::json!({
-            "kind": "state", "differs": [], "pc": pc, "standing": "defect", "known": false, "recordings": ["a"],
-            "icount": 1, "places": [],
+            "kind": "state", "instruction": "mul", "differs": [register], "standing": "defect", "known": false,
+            "recordings": ["a"], "icount": icount,
+            "places": [{ "id": heddle_proto::RecordingId::default(), "icount": 9, "evidence": evidence }],
         });
         serde_json::from_value(finding).unwrap()
     }
 
     #[test]
     fn compares_findings_by_cause() {
-        let moved = Finding { icount: 2, ..finding(2) };
-        let Comparison { new, gone, same } = Comparison::new(&[finding(1), finding(2)], &[moved, finding(3)]);
-        assert_eq!((new, gone, same), (vec![finding(3).to_view()], vec![finding(1).to_view()], 1));
+        let before = [finding("a1", 1), finding("a2", 2)];
+        let after = [finding("a2", 3), finding("a3", 4)];
+        let Comparison { new, gone, same } = Comparison::new(&before, &after);
+        assert_eq!((new, gone, same), (vec![after[1].to_view()], vec![before[0].to_view()], 1));
     }
 }
