@@ -105,6 +105,8 @@ impl Judge<'_, '_> {
     fn compare_actions(&self, other: Option<&Divergence>) -> Difference {
         let mismatch = self.tracer.actions.mismatch()?;
         let (limit, includes_limit) = match other {
+            // A crash is reported at the next event, but may have happened anywhere after the last one.
+            Some(other) if other.is_crash() && !mismatch.is_in_replay => (self.tracer.icount, false),
             Some(other) => (other.position.icount.min(other.found.icount), mismatch.is_in_replay),
             // A log that was cut off may end between an action and its cause.
             None => (self.span.to.icount, self.span.has_exact_end() || mismatch.has_counterpart),
