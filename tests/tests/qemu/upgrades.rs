@@ -209,7 +209,8 @@ fn span_that_cannot_be_adapted_is_inconclusive_but_its_guest_can_run_again() {
         (&1.into(), &0.into()),
         "{summary}"
     );
-    site.heddle(&format!("rerun g --against {}", candidate.display())).expect(0);
+    // The guest prints a checksum of the host's clock, so its console cannot define success.
+    site.heddle(&format!("rerun g --until done --against {}", candidate.display())).expect(0);
     let build = &site.heddle("describe recording g -o json").expect(0).out;
     assert!(build.contains("qemu-riscv64-11."), "{build}");
 }

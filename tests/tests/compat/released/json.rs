@@ -121,7 +121,7 @@ fn batch_commands_keep_their_keys() {
         ("retry", 0, &format!("retry {good}")),
         ("replay-diverged", 3, &format!("replay local --against {ACCEPTED_FAULT}")),
         ("replay-console", 0, "replay local --console"),
-        ("replay-batch", 3, &format!("replay -l name=local --against {other_fault}")),
+        ("replay-batch", 3, &format!("replay -l name=local --spans 64 --against {other_fault}")),
         ("replay-dry-run", 0, "replay -l suite=nightly --dry-run"),
         ("hunt-batch", 3, &format!("hunt -l name=local --against {other_fault}")),
         ("index-batch", 0, "index -l name=local --snapshots 6"),
