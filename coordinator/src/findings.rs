@@ -180,23 +180,29 @@ impl Analysis {
     /// at which the replay noticed it.
     pub fn apply_hunt(&mut self, hunt: &Hunt, hunted: Hunted) {
         let case = &mut self.cases[hunt.case];
-        match hunt.purpose {
-            Purpose::Locate if matches!(hunted, Hunted::Matched { .. }) => {
+        match (hunt.purpose, &hunted) {
+            (Purpose::Resume(_), _) => return self.apply_resumption(hunt, hunted),
+            (Purpose::Locate, Hunted::Matched { .. }) => {
                 return self.add_hunt(hunt.case, Purpose::LocateUnsplit);
             }
-            Purpose::Locate | Purpose::LocateUnsplit => {
-                case.apply_hunt(&hunted);
-                if case.progress != Progress::Noticed && hunt.purpose == Purpose::LocateUnsplit {
-                    case.occurrence.job = matches!(hunted, Hunted::Diverged(_)).then(|| hunt.job.clone());
-                }
-                let is_missed = case.progress == Progress::Noticed && matches!(hunted, Hunted::Diverged(_));
-                return match is_missed && hunt.purpose == Purpose::Locate {
-                    true => self.add_hunt(hunt.case, Purpose::LocateUnsplit),
-                    false => self.resume(hunt.case),
-                };
-            }
-            Purpose::Resume(_) => {}
+            _ => case.apply_hunt(&hunted),
         }
+        let is_located = case.progress != Progress::Noticed;
+        match (hunt.purpose, hunted) {
+            (Purpose::Locate, Hunted::Diverged(_)) if !is_located => {
+                self.add_hunt(hunt.case, Purpose::LocateUnsplit)
+            }
+            (Purpose::LocateUnsplit, Hunted::Diverged(_)) if is_located => {
+                case.occurrence.job = Some(hunt.job.clone())
+            }
+            _ => {}
+        }
+        self.resume(hunt.case);
+    }
+
+    /// Records the result of a hunt that has gone on after an accepted difference.
+    fn apply_resumption(&mut self, hunt: &Hunt, hunted: Hunted) {
+        let case = &mut self.cases[hunt.case];
         case.progress = match hunted {
             Hunted::Failed => Progress::Stopped(Gap::NoVerdict),
             Hunted::NoStart => Progress::Stopped(Gap::NoSnapshot),

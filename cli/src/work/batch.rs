@@ -230,7 +230,8 @@ async fn report_results(
         progress.update(ended_jobs(&batch).into(), &text);
     };
     drop(progress);
-    // Once every replay has a verdict, the preliminary findings decide. They say what has not been compared yet.
+    // After the last replay, a timeout only cuts the hunts short. The exit code then comes from the preliminary findings,
+    // which count the instructions that those hunts would have compared as uncompared.
     let has_timed_out = has_timed_out && !is_hunting(&batch);
     if has_timed_out {
         let consequence = match options.cancels_on_timeout {

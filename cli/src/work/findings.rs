@@ -9,15 +9,11 @@ use heddle_proto::v1;
 use heddle_proto::wire::notes;
 use std::collections::HashSet;
 
-/// Returns all of the coordinator's notes (metadata entries) whose keys start with `prefix`.
-async fn notes(cluster: &Cluster, prefix: &str) -> Result<Vec<v1::NoteRequest>> {
-    cluster.catalog().notes(prefix).await.map_err(readable_error)
-}
-
 /// Returns the stored findings of a batch, if it has any. Fails for a label-scoped user.
 pub async fn stored(cluster: &Cluster, batch: &str) -> Result<Option<Vec<Finding>>> {
     let key = notes::findings(batch);
-    notes(cluster, &key).await?.iter().find(|note| note.key == key).map(parse).transpose()
+    let notes = cluster.catalog().notes(&key).await.map_err(readable_error)?;
+    notes.iter().find(|note| note.key == key).map(parse).transpose()
 }
 
 fn parse(note: &v1::NoteRequest) -> Result<Vec<Finding>> {

@@ -58,7 +58,7 @@ pub(super) fn from_hunt(
     let lines = found.differs.iter().filter(|line| stores.is_empty() || !line.starts_with("page "));
     let mut differences = Vec::from_iter(lines.chain(stores).map(|line| Difference::parse(line)));
     let mut values = found.differs.iter().chain(stores).cloned().collect::<Vec<String>>().join("\n");
-    // Users who accept the finding also accept this output.
+    // A restart after this instruction would skip the wrong output, so the finding must name that too.
     if is_skipped_output(noticed, found.icount) {
         let name = noticed.device.as_ref().map_or("output".into(), |device| format!("output of {device}"));
         differences.push(Difference { name, values: None });

@@ -7,7 +7,7 @@ use heddle_proto::finding::Cause;
 const NOT_REGISTERS: [&str; 11] =
     ["and", "console", "device", "disk", "hart", "memory", "page", "ram", "side", "turn", "whose"];
 
-/// Returns whether `stored` is what an earlier release would have stored for `cause`.
+/// Returns whether `stored` and `cause` are equal once their names are shortened.
 pub(super) fn stands_for(stored: &Cause, cause: &Cause) -> bool {
     // For most QEMU architectures, release 0.5.0 stored an error message as the instruction.
     let is_unknown = stored.instruction.as_deref() == Some("unknown register") && cause.instruction.is_some();

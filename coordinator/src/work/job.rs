@@ -273,6 +273,14 @@ impl Span {
         }
     }
 
+    /// Moves the start of the span forward to the snapshot with the root block `root`.
+    fn start_at(&mut self, root: &[u8], icount: u64, event: u64) {
+        self.instructions = self.instructions.saturating_sub(icount.saturating_sub(self.from_icount));
+        self.snapshot_root = root.to_vec();
+        self.from_icount = icount;
+        self.from_event = event;
+    }
+
     /// Converts the span to the message that nodes receive.
     pub fn bounds(&self) -> v1::SpanBounds {
         v1::SpanBounds {
@@ -452,35 +460,23 @@ impl Task {
     /// resumes there. A repeated handoff has no effect.
     pub fn resume_from(&mut self, handoff: &v1::GivenBack) {
         let Ok(verdict) = serde_json::from_slice::<Verdict>(&handoff.verdict) else { return };
-        let done = handoff.icount.checked_sub(self.span.from_icount);
-        let (true, Some(done)) = (verdict.is_match() && verdict.from.icount == self.span.from_icount, done)
-        else {
+        let start = self.span.from_icount;
+        if !verdict.is_match() || verdict.from.icount != start || handoff.icount < start {
             return;
-        };
+        }
         self.handed_off = Some(Box::new(match &self.handed_off {
             Some(before) => verdict.behind(before),
             None => verdict,
         }));
         self.planned_span.get_or_insert_with(|| Box::new(self.span.clone()));
-        self.span.snapshot_root = handoff.snapshot_root.to_vec();
-        self.span.from_icount = handoff.icount;
-        self.span.from_event = handoff.event;
-        self.span.instructions = self.span.instructions.saturating_sub(done);
+        self.span.start_at(&handoff.snapshot_root, handoff.icount, handoff.event);
     }
 
     /// Turns a task that has saved a temporary snapshot into the replay that starts there. Drops it if it could not save one.
     pub fn continue_from_snapshot(&mut self, saved: Option<SnapshotPlace>) {
         let Some(saved) = saved else { return self.merge() };
-        let span = Span {
-            snapshot_root: saved.root.to_vec(),
-            from_icount: saved.icount,
-            from_event: saved.event,
-            instructions: self
-                .span
-                .instructions
-                .saturating_sub(saved.icount.saturating_sub(self.span.from_icount)),
-            ..self.span.clone()
-        };
+        let mut span = self.span.clone();
+        span.start_at(&saved.root.0, saved.icount, saved.event);
         // A backup lease has the next number, and may still report on the snapshot.
         *self = Task {
             attempt: self.attempt + 1,

@@ -102,8 +102,8 @@ fn finish(span: &QemuSpan, captured: Captured) -> NewSnapshot {
     captured.finish(span.from.event + span.events.partition_point(|event| event.icount <= icount) as u64)
 }
 
-/// Returns the first icount of each gap between two events, as far as it lies in `range`. With `avoids_wfi`, skips the short
-/// gaps after the start of the range.
+/// Returns the icounts in `range` at which to try saving: the first one between each two events. With `avoids_wfi`, skips
+/// later gaps that are short enough to hold only the block with a `wfi`.
 fn icounts_between_events(events: &[Event], range: Range<u64>, avoids_wfi: bool) -> Vec<u64> {
     let first = events.partition_point(|event| event.icount < range.start);
     let starts = events[first..].iter().map(|event| event.icount + 1);
@@ -119,7 +119,7 @@ fn icounts_between_events(events: &[Event], range: Range<u64>, avoids_wfi: bool)
 
 /// Returns whether no snapshot may lie between this event and the next. QEMU logs a shutdown before it logs the instructions
 /// that led up to the shutdown.
-fn is_shutdown(event: &Event) -> bool {
+pub(crate) fn is_shutdown(event: &Event) -> bool {
     matches!(event.body, Body::Qemu(QemuEvent::Shutdown { .. }))
 }
 

@@ -299,7 +299,7 @@ impl FinishedJob {
         matches!(self.exemption, Some(Exemption::Incomplete(_)))
     }
 
-    /// Returns the line on what was not compared of a recording whose findings are accepted.
+    /// Returns a line that says why instructions were not compared, if the job's findings are accepted.
     pub fn coverage_line(&self) -> Option<String> {
         let text = match &self.exemption {
             Some(Exemption::Incomplete(judgement)) => judgement.to_string(),

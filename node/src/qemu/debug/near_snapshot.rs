@@ -2,12 +2,13 @@
 //!
 //! For each backward move, QEMU loads the nearest of its own snapshots and replays from there.
 
+use crate::qemu::index::is_shutdown;
 use crate::qemu::span::QemuSpan;
 use crate::qemu::stepper::Stepper;
 use crate::qemu::target::has_quirk;
 use anyhow::{Result, ensure};
 use heddle_proto::qemu::EVENT_COST;
-use heddle_proto::{Body, Event, Manifest, QemuEvent};
+use heddle_proto::{Event, Manifest};
 use heddle_qemu::capabilities::Quirk;
 
 /// The cost of the replay from a new snapshot to the current position, in instructions.
@@ -34,7 +35,6 @@ fn candidates_among(events: &[Event], base: u64, here: u64) -> Vec<u64> {
     if here - base + events.len() as u64 * EVENT_COST <= FAR_COST {
         return vec![];
     }
-    let is_shutdown = |event: &Event| matches!(event.body, Body::Qemu(QemuEvent::Shutdown { .. }));
     let mut icounts = vec![];
     let mut to = here;
     // Only strictly between two events does the log alone determine how a replay continues.
@@ -73,7 +73,7 @@ fn name(icount: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use heddle_proto::Role;
+    use heddle_proto::{Body, QemuEvent, Role};
 
     #[test]
     fn chooses_icounts_between_events() {
